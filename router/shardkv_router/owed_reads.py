@@ -7,17 +7,21 @@ Invariant: a read waits only behind a frame in flight to a node that it needs.
 """
 
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import msgspec
 
+from shardkv.transport.channel import Channel
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv_router.client_request import NodeRequest, RowSlice
 
 
-class _Debt(msgspec.Struct):
+class Debt(msgspec.Struct):
     """The reads of one client for one node."""
 
+    peer: Channel
+    receiving_s: float
+    """As in `NodeRequest`, for the rows that wait."""
     frames: list[NodeRequest] = []
     waiting: deque[RowSlice] = msgspec.field(default_factory=deque)
 
@@ -28,7 +32,7 @@ class OwedReads:
     def __init__(self, in_flight: Container[NodeRequest], place: Callable[[Sequence[RowSlice]], None]) -> None:
         self._in_flight = in_flight
         self._place = place
-        self.debts: dict[FrameConnection, dict[str, _Debt]] = {}
+        self.debts: dict[FrameConnection, dict[str, Debt]] = {}
         """By client and node."""
 
     def is_full(self, client: FrameConnection, node: str) -> bool:
@@ -36,24 +40,28 @@ class OwedReads:
         debts = self.debts.get(client, {})
         return node in debts and len(debts[node].frames) * len(debts) >= client.replies_max
 
-    def on_sent(self, client: FrameConnection, node: str, frame: NodeRequest) -> None:
-        self.debts.setdefault(client, {}).setdefault(node, _Debt()).frames.append(frame)
+    def on_sent(self, client: FrameConnection, node: str, peer: Channel, frame: NodeRequest) -> None:
+        debts = self.debts.setdefault(client, {})
+        if node not in debts or debts[node].peer is not peer:
+            debt = debts.setdefault(node, Debt(peer, 0.0))
+            debt.peer, debt.receiving_s = peer, peer.receiving_s
+        debts[node].frames.append(frame)
 
     def hold(self, client: FrameConnection, node: str, row_slice: RowSlice) -> None:
         """Keep rows until their node has answered earlier ones. Requires `is_full`."""
         self.debts[client][node].waiting.append(row_slice)
         client.set_aside(row_slice[0].rows.id)
 
-    def waiting(self) -> Iterator[tuple[str, deque[RowSlice]]]:
-        """Yield the rows that wait, with their node."""
-        return ((node, debt.waiting) for debts in self.debts.values() for node, debt in debts.items() if debt.waiting)
+    def waiting(self) -> list[Debt]:
+        """Return the debts with rows that wait."""
+        return [debt for debts in self.debts.values() for debt in debts.values() if debt.waiting]
 
     def pop_all(self) -> list[RowSlice]:
         """Return the rows that wait, for placing them again."""
         found: list[RowSlice] = []
-        for _, waiting in self.waiting():
-            found += waiting
-            waiting.clear()
+        for debt in self.waiting():
+            found += debt.waiting
+            debt.waiting.clear()
         return found
 
     def release(self) -> None:

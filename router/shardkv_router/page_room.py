@@ -1,28 +1,52 @@
 """`PageRoom`: the memory for the pages that nodes send for one call of a client, such as a scan.
 
 The router learns their size only when they start to arrive. If it has no room then, it skips them, and the whole call
-runs again when it has. So a call that waits holds no page.
+runs again when it has. So a call that waits holds no page. The time in which they arrive is added to the
+deadline of the call (O16).
 """
 
 import asyncio
 from contextvars import ContextVar
+from typing import Any
 
 from shardkv.errors import ShardKVError
+from shardkv.transport.channel import Channel
+from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import CallPostponed
 from shardkv.wire.frames import Reply
+from shardkv_router.retry import LAST_TRY_S
 
 
 class PageRoom:
     """`nodes`: how many may send a page for the call."""
 
-    __slots__ = ("_allotted_bytes", "_nodes", "_opened", "_received_bytes", "has_skipped")
+    __slots__ = ("_allotted_bytes", "_nodes", "_opened", "_received_bytes", "_started_at", "added_s", "has_skipped")
 
     def __init__(self, opened: OpenRequest, nodes: int) -> None:
         self._opened = opened
         self._nodes = nodes
         self._received_bytes = self._allotted_bytes = 0
         self.has_skipped = False
+        self._started_at = asyncio.get_running_loop().time()
+        self.added_s = 0.0
+        """How much later than at first the call has to be answered."""
+
+    async def wait_while_arriving(self, reply: asyncio.Future[Any], node: Channel, answer_by: float) -> None:
+        """Wait for a reply until `answer_by + added_s` is near. The time in which the node's replies arrive is added.
+
+        That never leaves more than one timeout, even if several nodes are slow.
+        """
+        client, time, counted_s = self._opened.connection, reply.get_loop().time, node.receiving_s
+        while type(client) is FrameConnection and (left_s := answer_by + self.added_s - time()) > LAST_TRY_S:
+            await asyncio.wait([reply], timeout=left_s / 2)
+            if reply.done():
+                return
+            if (held_up_s := node.receiving_s - counted_s) >= answer_by + self.added_s - time():
+                counted_s += held_up_s
+                added_s = min(held_up_s, time() - self._started_at - self.added_s)
+                if added_s > 0 and client.extend(self._opened.request.id, added_s):
+                    self.added_s += added_s
 
     def takes(self, size: int) -> bool:
         """Take room for a page, and with the first one for those of the other nodes. Returns whether there is any."""

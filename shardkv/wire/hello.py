@@ -81,7 +81,8 @@ class Identity:
     login: Login | None = field(default=None, repr=False, compare=False)
     has_other_routers: bool = field(default=False, compare=False)
     is_hurried: bool = field(default=False, compare=False)
-    """Both as in `Hello`."""
+    takes_extensions: bool = field(default=False, compare=False)
+    """All three as in `Hello`."""
     lineage: Lineage | None = field(default=None, compare=False)
     bond: Any = field(default=None, repr=False, compare=False)
     """A client's `ClusterBond`, which the transports ask about each router."""
@@ -99,6 +100,7 @@ class Identity:
         fields.setdefault("features", 0 if self.role == "client" else FEATURES)
         fields.setdefault("has_other_routers", self.has_other_routers)
         fields.setdefault("is_hurried", self.is_hurried)
+        fields.setdefault("takes_extensions", self.takes_extensions)
         fields.setdefault("resends", self.role == "router")
         fields.setdefault("lineage", self.lineage)
         fields.setdefault("limits", None)

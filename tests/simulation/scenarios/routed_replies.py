@@ -48,3 +48,59 @@ def stream_of_large_gets_passes_a_frozen_node_through_a_router():
 
 def large_batches_pass_a_frozen_node_through_a_router():
     return _large_reads_beside_a_frozen_node(lambda db, key: db.get_many([key] * 10), 40)
+
+
+def _slow_link_behind_a_router(read, count, every_s=0.0, values=1):
+    """The replies need five timeouts between their node and the router. Some calls write."""
+    s = Stage()
+    keys = [s.a + b"large%d" % number for number in range(values)]
+
+    async def program(db):
+        await db.put_many(dict.fromkeys(keys, VALUE))
+        for router in ("router-1", "router-2"):
+            network.received_bytes_per_s[router] = count * values * len(VALUE) / (5 * TIMEOUT_S)
+        reads = _crowd((read(db, keys) for _ in range(count)), every_s)
+        ended, written = await asyncio.gather(reads, _crowd(_batches(db, s.a + b"small", 40), 0.02))
+        _expect_all(ended + written, "A slow link ends calls")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+
+    return _in_client(s, program, direct=False).end()
+
+
+def gets_cross_a_slow_link_behind_a_router():
+    return _slow_link_behind_a_router(lambda db, keys: db.get(*keys), 100)
+
+
+def stream_of_gets_crosses_a_slow_link_behind_a_router():
+    """They are more than the router requests at once, and than the node leaves unread."""
+    return _slow_link_behind_a_router(lambda db, keys: db.get(*keys), 600, every_s=0.001)
+
+
+def batches_cross_a_slow_link_behind_a_router():
+    return _slow_link_behind_a_router(lambda db, keys: db.get_many(keys), 4, values=10)
+
+
+def scans_cross_a_slow_link_behind_a_router():
+    async def scan(db, keys):
+        expect([key async for key, _ in db.scan(keys[0], keys[-1] + b"+")] == keys, "A scan lacks rows.")
+
+    return _slow_link_behind_a_router(scan, 2, values=2)
+
+
+def node_freezes_while_its_reply_crosses_a_slow_link():
+    s = Stage()
+
+    async def program(db):
+        await db.put(s.a, VALUE)
+        for router in ("router-1", "router-2"):
+            network.received_bytes_per_s[router] = len(VALUE) / (1.5 * TIMEOUT_S)
+        arriving = asyncio.ensure_future(_crowd([db.get(s.a)]))
+        await asyncio.sleep(0.1)
+        s.faults.pause(s.node_of(s.a), 5 * TIMEOUT_S)
+        [stuck] = await _crowd([db.get(s.a)])
+        _expect_all(await arriving, "A slow link ends calls")
+        expect(stuck.error and stuck.seconds < 4 * TIMEOUT_S, f"A call waits for a frozen node without end: {stuck}")
+
+    _in_client(s, program, direct=False)
+    scheduler.run(3 * TIMEOUT_S)
+    return s.end()
