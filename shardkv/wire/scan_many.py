@@ -40,6 +40,8 @@ class ScanMany(Message):
     """To a node: (shard, epoch) pairs."""
     places: Annotated[list[Natural | None], Bounded] = []
     """To a node, for each range: the place in `shards` of the one to scan. nil: all of them."""
+    is_brief: bool = False
+    """As in `ScanRequest`."""
 
     def scan_of(self, limited: LimitedRange) -> ScanRequest:
         """Return the request for one of its ranges alone."""

@@ -16,6 +16,8 @@ from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
 from shardkv.wire.frames import WANT_BRIEF, Message, Read, Refused, Write
 from shardkv.wire.held_up import is_held_up
+from shardkv.wire.messages import Count, ScanRequest
+from shardkv.wire.scan_many import ScanMany
 lazy from shardkv.client.aio.request_batcher import PendingRequest
 
 NO_ANSWER = UnavailableError, DeadlineExceeded, OutcomeUnknown, Overloaded
@@ -52,6 +54,8 @@ class Place(msgspec.Struct, eq=False):
         """Tell the servers whether a request of this place may wait for an obstacle."""
         if type(request) is Read or type(request) is Write:
             request.want = request.want | WANT_BRIEF if self.is_brief else request.want & ~WANT_BRIEF
+        elif type(request) is ScanRequest or type(request) is ScanMany or type(request) is Count:
+            request.is_brief = self.is_brief
 
     def end(self, error: BaseException | None) -> None:
         """Report how the wait for an answer has ended. A cancelled request still loads the link and the server."""

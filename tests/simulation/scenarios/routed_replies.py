@@ -7,6 +7,7 @@ from tests.simulation.scenarios.windows import (
     TIMEOUT_S,
     _batches,
     _crowd,
+    _crowd_for_an_unavailable_shard,
     _errors,
     _expect_all,
     _expect_prompt,
@@ -104,3 +105,24 @@ def node_freezes_while_its_reply_crosses_a_slow_link():
     _in_client(s, program, direct=False)
     scheduler.run(3 * TIMEOUT_S)
     return s.end()
+
+
+def counts_wait_for_an_unavailable_shard_through_a_router():
+    def count(db, prefix, number):
+        return db.count(prefix=prefix + b"%d" % number)
+
+    return _crowd_for_an_unavailable_shard(count, direct=False)
+
+
+def scans_wait_for_an_unavailable_shard_through_a_router():
+    async def scan(db, prefix, number):
+        return [row async for row in db.scan(prefix=prefix + b"%d" % number)]
+
+    return _crowd_for_an_unavailable_shard(scan, direct=False)
+
+
+def scans_of_many_ranges_wait_for_an_unavailable_shard_through_a_router():
+    def scan_many(db, prefix, number):
+        return db.scan_many([prefix + b"%d/" % number, prefix + b"%d+" % number])
+
+    return _crowd_for_an_unavailable_shard(scan_many, direct=False)
