@@ -18,16 +18,23 @@ from tests.simulation.story import expect
 from tests.simulation.world import network, scheduler
 
 VALUE = bytes(100_000)
+ROUTER_NAMES = "router-1", "router-2"
 
 
 def _large_reads_beside_a_frozen_node(read, count, every_s=0.0):
     s = Stage()
+
+    def check_memory():
+        for name in ROUTER_NAMES:
+            used_bytes = s.cluster.machines[name].router._server.memory.replies.used_bytes
+            expect(not used_bytes, f"A router keeps {used_bytes} bytes of values that it has sent.")
 
     async def program(db):
         await db.put_many({s.a: VALUE, s.b: VALUE})
         for _ in range(20):
             await read(db, s.a)
         s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
+        scheduler.after(0.75 * TIMEOUT_S, check_memory)
         ended = await _crowd((read(db, key) for _ in range(count) for key in (s.a, s.b)), every_s)
         _expect_all(ended[1::2], "A frozen node ends calls that do not need it")
         _expect_prompt([max(ended[1::2], key=lambda each: each.seconds)], 0.5, "A frozen node delays other calls")
@@ -41,6 +48,11 @@ def _large_reads_beside_a_frozen_node(read, count, every_s=0.0):
 
 def large_gets_pass_a_frozen_node_through_a_router():
     return _large_reads_beside_a_frozen_node(lambda db, key: db.get(key), 490)
+
+
+def gets_of_one_frame_pass_a_frozen_node_through_a_router():
+    """Their values fit in one reply, so the client does not send them again one by one."""
+    return _large_reads_beside_a_frozen_node(lambda db, key: db.get(key), 100)
 
 
 def stream_of_large_gets_passes_a_frozen_node_through_a_router():
@@ -58,7 +70,7 @@ def _slow_link_behind_a_router(read, count, every_s=0.0, values=1):
 
     async def program(db):
         await db.put_many(dict.fromkeys(keys, VALUE))
-        for router in ("router-1", "router-2"):
+        for router in ROUTER_NAMES:
             network.received_bytes_per_s[router] = count * values * len(VALUE) / (5 * TIMEOUT_S)
         reads = _crowd((read(db, keys) for _ in range(count)), every_s)
         ended, written = await asyncio.gather(reads, _crowd(_batches(db, s.a + b"small", 40), 0.02))
@@ -93,7 +105,7 @@ def node_freezes_while_its_reply_crosses_a_slow_link():
 
     async def program(db):
         await db.put(s.a, VALUE)
-        for router in ("router-1", "router-2"):
+        for router in ROUTER_NAMES:
             network.received_bytes_per_s[router] = len(VALUE) / (1.5 * TIMEOUT_S)
         arriving = asyncio.ensure_future(_crowd([db.get(s.a)]))
         await asyncio.sleep(0.1)
