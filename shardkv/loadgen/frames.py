@@ -18,6 +18,7 @@ from shardkv.wire.frames import (
     HEADER_BYTES,
     UNDECODABLE,
     Call,
+    Extended,
     FrameDecoder,
     RawAnswer,
     Read,
@@ -95,6 +96,8 @@ def check_reply(body: bytes, expected: Expected) -> int:
         raise WrongReply(f"The server sent what is no answer: {reason_of(error)}.") from error
     if isinstance(reply, Refused):
         raise reply.error()
+    if isinstance(reply, Extended):
+        raise WrongReply("The server extended a deadline without being allowed to.")
     if isinstance(reply, RawAnswer):
         return expected.count
     if reply.problems:

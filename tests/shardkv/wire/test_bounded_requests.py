@@ -41,7 +41,7 @@ def test_every_list_in_every_request_has_a_limit():
 
 def test_the_problems_of_a_count_are_repeated_without_being_decoded():
     reply = CountReply(7, None, [ShardProblem(1, "code", "message", {"x": [[]] * 200_000}, "")], [(2, b"k")])
-    payload = encode([b"", None, True, msgspec.structs.astuple(reply)[:4], None, []])
+    payload = encode([b"", None, True, msgspec.structs.astuple(reply)[:4], None, [], False])
     assert payload == encode(Count(b"", None, True, CountSoFar.of(reply)))
     tracemalloc.start()
     so_far = Count.decode(payload).so_far
