@@ -4,7 +4,7 @@ Invariant: the timeout of a request begins when it has its place.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from math import inf, log2
 from typing import NoReturn
@@ -117,18 +117,24 @@ class QueuedCall:
 
     async def _wait(self, name: WindowName, lines: Sequence[Window], cost: int, asked_at: float) -> Window | None:
         """Return the window in which it has got a place. None: choose again."""
-        windows, siblings = self._windows, self._age.siblings
         if lines[0] not in self._lines:
             self._lines += (lines[0],)
+        turn = await self._count_as_waiting(name, wait_in(lines, cost, self._windows.tick()), asked_at)
+        if isinstance(turn, ShardKVError):
+            raise self._stood_still(name, turn)
+        return turn
+
+    async def _count_as_waiting[Result](self, name: WindowName, wait: Awaitable[Result], asked_at: float) -> Result:
+        """Await `wait`, at most until `queue_timeout` after `asked_at`."""
+        windows, siblings = self._windows, self._age.siblings
         windows.waiting += 1
         if siblings:
             siblings.waiting += 1
         try:
-            if windows.queue_timeout_s:
-                async with asyncio.timeout_at(asked_at + windows.queue_timeout_s):
-                    turn = await wait_in(lines, cost, windows.tick())
-            else:
-                turn = await wait_in(lines, cost, windows.tick())
+            if not windows.queue_timeout_s:
+                return await wait
+            async with asyncio.timeout_at(asked_at + windows.queue_timeout_s):
+                return await wait
         except (asyncio.CancelledError, TimeoutError) as error:
             self._note_given_up()
             if isinstance(error, TimeoutError):
@@ -138,9 +144,6 @@ class QueuedCall:
             windows.waiting -= 1
             if siblings:
                 siblings.waiting -= 1
-        if isinstance(turn, ShardKVError):
-            raise self._stood_still(name, turn)
-        return turn
 
     def _stood_still(self, name: WindowName, cause: ShardKVError) -> ShardKVError:
         """Return the error of a waiter. `cause`: that of a request ahead of it, which may have needed other shards."""

@@ -10,6 +10,7 @@ import pytest
 
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client.aio import window, windows
+from shardkv.client.aio.queued_transaction import QueuedTransaction
 from shardkv.client.aio.window import LoopTick, Window
 from shardkv.client.core.calls import PageCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, TransactionConflict
@@ -18,6 +19,7 @@ from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries, origin_of
 from shardkv.transport.channel import _ChannelProtocol
 from shardkv.wire.messages import ScanRequest
+from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from tests.worlds.waiting import async_until
 
 NEVER_S = 1000
@@ -307,6 +309,30 @@ def test_a_call_that_gets_no_turn_for_a_key_is_not_repeated(queue_timeout_s, say
     retries.restart_timeout()
     with pytest.raises(TransactionConflict, match=says):
         retries.require_time_after(retries.timed_out_on(b"key", queue_timeout_s))
+
+
+async def test_reservations_without_an_answer_delay_others_only_for_a_while(db):
+    """They may wait for a frozen node, which the last one does not need."""
+    sent = []
+
+    async def send(claim, _):
+        sent.append(claim.exclusive)
+        if claim.exclusive != [b"both"]:
+            await asyncio.Event().wait()
+
+    def reserve(*keys):
+        retries = Retries(ClusterBackend(bytes(24), Limits(), NEVER_S), Limits(), NEVER_S, window.now)
+        retries.obstacle["key"] = keys[0]
+        claim = ClaimRequest(ClaimKind.RESERVATION, bytes(24), [], [], [*keys], [], lease_ms=300)
+        return asyncio.ensure_future(QueuedTransaction(lambda: db._transport.windows, send, retries)(claim, NEVER_S))
+
+    stuck = [reserve(b"both", b"frozen"), *(reserve(b"%d" % number) for number in range(20))]
+    await asyncio.wait_for(reserve(b"both"), 10)
+    assert len(sent) == 22
+    assert sent[-1] == [b"both"]
+    for each in stuck:
+        each.cancel()
+    await async_until(lambda: db._transport.windows.are_empty)
 
 
 def test_a_check_that_outlasts_its_lease_is_no_conflict():

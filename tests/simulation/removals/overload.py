@@ -186,6 +186,16 @@ OVERLOAD_REMOVALS = {
     "O18/node": (
         "crowd_of_slow_functions_on_one_key",
         "Calls of a crowd fail",
-        (QueuedTransaction._wait_at_node, "if line.moved_at > self._reserved_at:", "if False:"),
+        (QueuedTransaction._send_in_order, "> self._reserved_at:", "> inf:"),
+    ),
+    "O19": (
+        "crowd_of_transfers_between_three_of_a_few_accounts",
+        "Calls of a crowd fail",
+        (QueuedTransaction._send_in_order, "if position.ahead:", "if False:"),
+    ),
+    "O19/sum": (
+        "crowd_of_transfers_between_many_accounts",
+        "Calls of a crowd fail",
+        (QueuedTransaction._send_in_order, "RESERVATIONS_MAX", "10**6"),
     ),
 }

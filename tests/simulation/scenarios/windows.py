@@ -1,4 +1,4 @@
-"""A crowd waits in its client (O14 to O18). It gets as much done as a few callers, and delays no other call."""
+"""A crowd waits in its client (O14 to O19). It gets as much done as a few callers, and delays no other call."""
 
 import asyncio
 from collections import Counter
@@ -509,14 +509,10 @@ def some_calls_of_a_function_overload_a_key():
             await asyncio.sleep(0.05)
 
     async def program(db):
-        async def call(number):
-            backlog.append(db._transport.windows.waiting)
-            await db.transact(order, number)
-
-        backlog = []
-        ended = await _crowd(map(call, range(rate * seconds)), 1 / rate)
+        ended = await _crowd((db.transact(order, number) for number in range(rate * seconds)), 1 / rate)
         _expect_all(ended[::10], "A busy key ends calls that do not need it")
-        expect(max(backlog) < 2 * rate * TIMEOUT_S, f"An overload keeps a long backlog: {max(backlog)} calls")
+        longest_s = max(each.seconds for each in ended[len(ended) // 2 :])  # by then, the first backlog is cleared
+        expect(longest_s < 3 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
 
     return _in_client(s, program).end()
 
@@ -758,6 +754,33 @@ def crowd_on_two_keys_is_cancelled_after_a_second():
     return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.5, cancel_s=1)
 
 
+def _crowd_of_transfers(function, *, calls, accounts, keys):
+    """The line of each key is short, but the keys of the calls form chains."""
+    s = Stage()
+    names = [(s.a, s.b, s.c)[number % 3] + b"%d" % number for number in range(accounts)]
+
+    async def program(db):
+        _expect_all(await _crowd([db.transact(function, *rng.sample(names, keys)) for _ in range(calls)]))
+        total = sum(int(value or 0) for value in (await db.get_many(names)).values())
+        expect(total == calls * keys, "The accounts are wrong.")
+
+    return _in_client(s, program, send_s=SEND_S).end()
+
+
+async def _increase_each(tx, *keys):
+    for key in keys:
+        await tx.incr(key)
+
+
+def crowd_of_transfers_between_many_accounts():
+    """Most first attempts end before they write, so their reservations are shared."""
+    return _crowd_of_transfers(_increase, calls=500, accounts=120, keys=2)
+
+
+def crowd_of_transfers_between_three_of_a_few_accounts():
+    return _crowd_of_transfers(_increase_each, calls=300, accounts=20, keys=3)
+
+
 def crowd_on_one_key_reads_inside_a_lock_of_the_program():
     """The holder of the key waits for the lock, which a call holds while its first read waits."""
     s = Stage()
@@ -816,6 +839,34 @@ def _crowd_waits_for_held_keys(write, times=1, **options):
 
     with network.without_slow_messages():
         return _in_client(s, program, timeout=5, **options).end()
+
+
+def crowd_of_transfers_needs_a_key_that_another_program_holds():
+    s, timeout_s = Stage(), 0.5
+    keys = [s.b + b"%d" % number for number in range(20)]
+
+    async def program(db):
+        async def hold(tx):
+            await _increase(tx, s.a)
+            if is_first.pop():
+                await asyncio.sleep(1)  # so its reservation is long
+                await asyncio.create_task(other.put(s.a, "1"), context=Context())
+            else:
+                is_held.set()
+                await asyncio.sleep(1.9)
+
+        async with AsyncClient(ROUTERS) as other:
+            is_first, is_held = [False, False, True], asyncio.Event()
+            holder = asyncio.ensure_future(other.transact(hold))
+            await is_held.wait()
+            ended = await _crowd(db.transact(_increase_each, key, s.a, timeout=timeout_s) for key in 5 * keys)
+            longest_s = max(each.seconds for each in ended)
+            expect(longest_s < 3 * timeout_s, f"A crowd waits for a held key for {longest_s:.1f} s.")
+            expect(_errors(ended).keys() == {TransactionConflict}, f"A held key has another error: {_errors(ended)}")
+            await holder
+
+    with network.without_slow_messages():
+        return _in_client(s, program).end()
 
 
 def commits_wait_for_many_different_keys():
