@@ -62,8 +62,9 @@ class OpenRequests:
         self._large_aside = 0
         """Number of requests that are set aside and may have large replies."""
         self._reads_aside = 0
-        """How many of those are reads that the service limits for each node."""
-        self.limits_reads_by_node = False
+        """How many of those are reads of rows."""
+        self.are_forwarded = False
+        """Whether nodes build the replies. One of them may be frozen, so those set aside do not count (O13)."""
         self._finished = 0
         self._finished_at_check = 0
         self.checks_for_stall = False
@@ -145,14 +146,14 @@ class OpenRequests:
             opened.is_aside = True
             self._aside += 1
             self._large_aside += not opened.has_small_reply
-            self._reads_aside += self.limits_reads_by_node and type(opened.request) is Read
+            self._reads_aside += type(opened.request) is Read
 
     def return_to_slot(self, opened: OpenRequest) -> None:
         if opened.is_aside:
             opened.is_aside = False
             self._aside -= 1
             self._large_aside -= not opened.has_small_reply
-            self._reads_aside -= self.limits_reads_by_node and type(opened.request) is Read
+            self._reads_aside -= type(opened.request) is Read
 
     @property
     def is_owed_much(self) -> bool:
@@ -177,7 +178,7 @@ class OpenRequests:
         """Return whether a limit is reached. With `scale` 2: half of a limit."""
         count, large_aside = len(self.by_id), self._large_aside
         large_in_slots = count - self._small - large_aside
-        counted_aside = large_aside - self._reads_aside
+        counted_aside = 0 if self.are_forwarded else large_aside
         reply_bytes = large_in_slots * self._reply_bytes_usual + counted_aside * self._reply_bytes_seen
         return (
             (count - self._aside) * scale >= self._count_max

@@ -220,6 +220,7 @@ async def test_replies_that_exceed_what_a_server_buffers_arrive_over_a_slow_link
             await db.put(key, value, timeout=60)
         monkeypatch.setattr(_ChannelProtocol, "data_received", receive_slowly)
         assert all(await asyncio.gather(*map(read, batched(10 * keys, keys_per_call, strict=True))))
+    assert "slow_reader_closed" not in shared_cluster.logs()
 
 
 async def test_functions_may_wait_for_each_other_and_nest(db):

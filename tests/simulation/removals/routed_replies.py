@@ -13,7 +13,7 @@ ROUTED_REPLY_REMOVALS = {
     "O13/aside": (
         "large_batches_pass_a_frozen_node_through_a_router",
         "A frozen node",
-        (OpenRequests.at_limit, "large_aside - self._reads_aside", "large_aside"),
+        (OpenRequests.at_limit, "0 if self.are_forwarded else large_aside", "large_aside"),
     ),
     "O13/nodes": (
         "client_requests_more_than_it_may_leave_unread",

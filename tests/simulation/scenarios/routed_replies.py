@@ -1,8 +1,10 @@
 """Large replies that come through a router (O13, O16), beside a frozen node or over a slow link behind the router."""
 
 import asyncio
+from dataclasses import replace
 
 from shardkv import DeadlineExceeded
+from shardkv.limits import DEFAULT_LIMITS
 from tests.simulation.scenarios.windows import (
     TIMEOUT_S,
     _batches,
@@ -15,7 +17,7 @@ from tests.simulation.scenarios.windows import (
 )
 from tests.simulation.stage import Stage
 from tests.simulation.story import expect
-from tests.simulation.world import network, scheduler
+from tests.simulation.world import cluster, network, scheduler
 
 VALUE = bytes(100_000)
 ROUTER_NAMES = "router-1", "router-2"
@@ -61,6 +63,16 @@ def stream_of_large_gets_passes_a_frozen_node_through_a_router():
 
 def large_batches_pass_a_frozen_node_through_a_router():
     return _large_reads_beside_a_frozen_node(lambda db, key: db.get_many([key] * 10), 40)
+
+
+def large_scans_pass_a_frozen_node_through_a_router():
+    """With this limit, the first requests of a window expect more than it allows."""
+
+    async def scan(db, key):
+        return [row async for row in db.scan(key, key + b"+", limit=1)]
+
+    cluster.DEFAULT_LIMITS = replace(DEFAULT_LIMITS, bytes_in_flight_max=20 * len(VALUE))
+    return _large_reads_beside_a_frozen_node(scan, 40)
 
 
 def _slow_link_behind_a_router(read, count, every_s=0.0, values=1):
