@@ -1,3 +1,3 @@
 """The version of shardkv, in a module that every layer may import."""
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"

@@ -85,9 +85,9 @@ def test_no_call_fails(tmp_path):
 
         other = "/opt/other/shardkv"  # an override that starts another release
         run("box-1", f"mkdir /opt/other && cp -r /opt/shardkv/lib/python3.15/site-packages/shardkv {other}")
-        run("box-1", f"""echo '__version__ = "0.10.99"' >{other}/version.py""")
+        run("box-1", f"""echo '__version__ = "0.99.0"' >{other}/version.py""")
         override = world.path("box-1", "/etc/systemd/system/shardkv-router.service.d/override.conf")
         override.parent.mkdir()
         override.write_text("[Service]\nEnvironment=PYTHONPATH=/opt/other\n")
         refusal = run("box-1", f"systemctl daemon-reload && {SHARDKV} host restart", code=3)
-        assert re.search(r"do not run shardkv .*: router-1 \(0.10.99\)", refusal)
+        assert re.search(r"do not run shardkv .*: router-1 \(0.99.0\)", refusal)

@@ -81,7 +81,7 @@ KEY_COMMANDS = (
     "cluster hot --seconds 0.1; cluster history; cluster free-history --all --yes"
 )
 OTHER_COMMANDS = (
-    "keyspace list; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
+    "keyspace list; cluster clients; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
     "store verify {work}/store; store inspect {work}/store; store inspect {log}; store compact {work}/store; "
     "store stats {work}/store; store upgrade {work}/store; store repair {work}/store --to {work}/repaired; "
     "backup new-key {work}/backup.key; host kubernetes-secret kv; keyspace drop surface --yes"
@@ -109,6 +109,7 @@ GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "use
 SERVED = ("http ", "metric ", "info ")
 """Kinds of facts that come from `_served`."""
 UNRUN_COMMANDS = {
+    "cluster disconnect": {"": "shardkv.wire.clients.Clients"},
     "cluster forget": {},
     "cluster forget-loss": {},
     "cluster renew-certificate": {},

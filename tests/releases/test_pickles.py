@@ -55,7 +55,7 @@ def test_pickles_load_with_their_contents(release):
         assert without_later_fields(make_pickles.contents(value), entry["contents"]) == entry["contents"], name
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "today"])
+@pytest.mark.parametrize("release", [*(each for each in RELEASES if each not in BEFORE_THE_MOVE), "today"])
 def test_an_unpickled_table_works(release, tmp_path):
     pytest.importorskip("pydantic")
     table = load((make_pickles.pickles() if release == "today" else pickles_of(release))["Table"])

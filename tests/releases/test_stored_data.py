@@ -21,7 +21,8 @@ from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import FIRST, SECOND, THIRD
 
 GOLDEN = Path(__file__).with_name("golden")
-WITH_LOGS = ("0.9.0", "0.10.0")
+WITH_NAMED_LOGS = ("0.10.0", "0.11.0")
+WITH_LOGS = ("0.9.0", *WITH_NAMED_LOGS)
 WITH_STANDBY = ("0.8.0", *WITH_LOGS)
 AFTER_0_4_0 = ("0.5.0", "0.6.0", "0.7.0", *WITH_STANDBY)
 
@@ -75,7 +76,7 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         assert settings.gather_primaries == (release in WITH_LOGS)
         with world.client(keyspace="layers", timeout=30) as db:
             check_log(db, make_golden.LOG_ENTRIES if release in WITH_LOGS else [])
-            if release == "0.10.0":
+            if release in WITH_NAMED_LOGS:
                 check_named_log(db, json.loads((tmp_path / "expected.json").read_text())["positions"])
             check_table(make_golden.orders_in(db))
             check_queue(db.queue("mail"))
@@ -85,7 +86,7 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         check_celery(app)
         with world.client(keyspace="lost", timeout=30) as db:
             assert db.count() == 0
-            admin.restore_backup(tmp_path / "backups", lost=True, allow_deleted_keys=True)
+            admin.restore_backup(tmp_path / "backups", lost=True, allow_deleted_keys=release != "0.11.0")
             assert dict(db.scan()) == make_golden.LOST_ROWS
 
 
