@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from itertools import batched
 from math import inf
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,7 +16,9 @@ from shardkv.client.aio.window import LoopTick, Window
 from shardkv.client.core.calls import PageCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, TransactionConflict
 from shardkv.limits import Limits
+from shardkv.transactions.buffered_write import DELETION
 from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.footprint import Footprint, changed
 from shardkv.transactions.retries import Retries, origin_of
 from shardkv.transport.channel import _ChannelProtocol
 from shardkv.wire.messages import ScanRequest
@@ -334,6 +337,44 @@ async def test_reservations_without_an_answer_delay_others_only_for_a_while(db):
     for each in stuck:
         each.cancel()
     await async_until(lambda: db._transport.windows.are_empty)
+
+
+async def test_the_queue_timeout_behind_a_reservation_that_clashes_is_a_conflict(db):
+    async def send(claim, _):
+        await asyncio.Event().wait()
+
+    def reserve():
+        retries = Retries(ClusterBackend(bytes(24), Limits(), NEVER_S), Limits(), NEVER_S, window.now)
+        retries.obstacle["key"] = b"key"
+        claim = ClaimRequest(ClaimKind.RESERVATION, bytes(24), [], [], [b"key"], [], lease_ms=1000 * NEVER_S)
+        return asyncio.ensure_future(QueuedTransaction(lambda: db._transport.windows, send, retries)(claim, NEVER_S))
+
+    db._transport.windows.queue_timeout_s = 0.01
+    first = reserve()
+    with pytest.raises(TransactionConflict, match="for its turn on the key b'key'"):
+        await reserve()
+    first.cancel()
+
+
+def test_in_a_crowd_only_conflicts_on_keys_that_were_not_reserved_restart_the_timeout():
+    now, backend = [0], Mock(release=tuple, reserve=lambda *_: (yield from ()) or True)
+    retries = Retries(backend, Limits(), 1, lambda: now[0], lambda: Mock(footprint=Footprint(10), has_ended=True))
+    retries.is_in_crowd = True
+
+    def conflict_after_a_timeout(key, *, writes):
+        with pytest.raises(StopIteration) as begun:
+            next(retries.begin())
+        attempt, now[0] = begun.value.value, now[0] + 1
+        attempt.footprint.add_reads({key: 1})
+        attempt.footprint.add_writes({key: DELETION} if writes else {})
+        attempt.conflict = changed(key)
+        list(retries.end(None))
+
+    for key in b"a", b"b", b"c":
+        conflict_after_a_timeout(key, writes=False)
+        conflict_after_a_timeout(key, writes=True)
+    with pytest.raises(TransactionConflict, match="7 attempts"):
+        conflict_after_a_timeout(b"a", writes=True)
 
 
 def test_a_check_that_outlasts_its_lease_is_no_conflict():
