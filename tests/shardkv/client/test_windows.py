@@ -330,12 +330,10 @@ async def test_reservations_without_an_answer_delay_others_only_for_a_while(db):
         claim = ClaimRequest(ClaimKind.RESERVATION, bytes(24), [], [], [*keys], [], lease_ms=300)
         return asyncio.ensure_future(QueuedTransaction(lambda: db._transport.windows, send, retries)(claim, NEVER_S))
 
-    stuck = [reserve(b"both", b"frozen"), *(reserve(b"%d" % number) for number in range(20))]
+    stuck = reserve(b"both", b"frozen")
     await asyncio.wait_for(reserve(b"both"), 10)
-    assert len(sent) == 22
-    assert sent[-1] == [b"both"]
-    for each in stuck:
-        each.cancel()
+    assert sent == [[b"both", b"frozen"], [b"both"]]
+    stuck.cancel()
     await async_until(lambda: db._transport.windows.are_empty)
 
 

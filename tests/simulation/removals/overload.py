@@ -7,6 +7,7 @@ from shardkv.client.aio.request_batcher import RequestBatcher, SentFrame
 from shardkv.client.aio.task_age import task_age
 from shardkv.client.aio.window import Window
 from shardkv.client.aio.windows import Windows, measure
+from shardkv.transactions.retries import Retries
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.restraint import Restraint
@@ -187,15 +188,16 @@ OVERLOAD_REMOVALS = {
         "crowd_of_slow_functions_on_one_key",
         "Calls of a crowd fail",
         (QueuedTransaction._send_in_order, "> self._reserved_at:", "> inf:"),
+        (QueuedTransaction._wait_at_node, "if line.moved_at <= self._sent_at:", "if True:"),
     ),
     "O19": (
         "crowd_of_transfers_between_three_of_a_few_accounts",
         "Calls of a crowd fail",
         (QueuedTransaction._send_in_order, "if position.ahead:", "if False:"),
     ),
-    "O19/sum": (
+    "O19/found": (
         "crowd_of_transfers_between_many_accounts",
         "Calls of a crowd fail",
-        (QueuedTransaction._send_in_order, "RESERVATIONS_MAX", "10**6"),
+        (Retries.end, "if self.is_in_crowd and", "if False and"),
     ),
 }
