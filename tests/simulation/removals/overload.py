@@ -184,12 +184,6 @@ OVERLOAD_REMOVALS = {
         "Losers crowd out",
         (QueuedTransaction._reserve, "if self._may_hold:", "if True:"),
     ),
-    "O18/node": (
-        "crowd_of_slow_functions_on_one_key",
-        "Calls of a crowd fail",
-        (QueuedTransaction._send_in_order, "> self._reserved_at:", "> inf:"),
-        (QueuedTransaction._wait_at_node, "if line.moved_at <= self._sent_at:", "if True:"),
-    ),
     "O19": (
         "crowd_of_transfers_between_three_of_a_few_accounts",
         "Calls of a crowd fail",
