@@ -27,6 +27,10 @@ class QueuedRequests(QueuedCall):
         is_count = isinstance(name.kind, type) and issubclass(name.kind, CountCall)
         return self._windows.open(name, self._timeout_s, FIXED_PLACES * cost * is_count)
 
+    def _place_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Place:
+        """Batches do not hold each other up. So a key of theirs is an obstacle only once a server has said so."""
+        return super()._place_in(name, window, cost, ())
+
     def note_begun(self) -> None:
         """Report that the call was sent already, or continues an earlier one. It is then never refused as new."""
         self._is_new = False
