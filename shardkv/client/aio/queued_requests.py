@@ -48,19 +48,17 @@ class QueuedRequests(QueuedCall):
             return
         if (request := _request_of(calls[0])) is None:
             return
-        (cost, size_class), since, requests = measure(request), now(), [request]
-        for call in calls[1:]:
-            if (other := _request_of(call)) is not None:
-                requests.append(other)
-                cost += measure(other)[0]
-        keys = calls[0].rows.keys[:1] if isinstance(calls[0], RowsCall) else ()
+        (cost, size_class), since = measure(request), now()
+        for other in filter(None, map(_request_of, calls[1:])):
+            cost += measure(other)[0]
+        keys = (calls[0].rows.keys[0],) if isinstance(calls[0], RowsCall) and calls[0].rows.keys else ()
         try:
             place = self._place = await self._take(type(calls[0]), request, cost, size_class, keys, obstacle)
         except ShardKVError as error:
-            attempts.abort(error)
+            attempts.abort(error.with_traceback(None))  # a cycle would keep its rows until the next collection
         else:
             attempts.deadline += now() - since
-            for each in requests:
+            for each in filter(None, map(_request_of, calls)):
                 place.mark(each)
 
     def try_ahead(self, call: ClientCall) -> bool:
