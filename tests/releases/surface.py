@@ -67,7 +67,7 @@ PROGRAMS = (
 """Targets of `python -m`. During an upgrade, the processes of the old release start those of the new one."""
 PICKLED = (errors.ShardKVError, WriteBatch)
 """A pickle names the module of its class."""
-INTERNAL_VARIABLES = ("SHARDKV_STOP_WITH_PARENT", "SHARDKV_PROBE_SETUP")
+INTERNAL_VARIABLES = ("SHARDKV_STOP_WITH_PARENT", "SHARDKV_PROBE_SETUP", "SHARDKV_NEW_CONFIG")
 KEY_COMMANDS = (
     "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
     "range a z; ping; watch a --initial --limit 1; "

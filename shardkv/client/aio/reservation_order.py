@@ -13,13 +13,13 @@ from math import inf
 from shardkv.wire.transactions import ClaimRequest
 
 
-class Position:
+class OrderedClaim:
     """That of one reservation."""
 
     def __init__(self, claim: ClaimRequest) -> None:
         self.is_exclusive = dict.fromkeys(claim.keys, False) | dict.fromkeys(claim.exclusive, True)
         """For each of its keys."""
-        self.ahead: dict[Position, None] = {}
+        self.ahead: dict[OrderedClaim, None] = {}
         self.moved_at = -inf
         """When it was granted, or else the last one ahead of it."""
         self.may_be_passed = asyncio.Event()
@@ -36,13 +36,13 @@ class ReservationOrder:
     """Belongs to one event loop."""
 
     def __init__(self) -> None:
-        self.by_key: dict[tuple[Hashable, bytes], dict[Position, None]] = {}
+        self.by_key: dict[tuple[Hashable, bytes], dict[OrderedClaim, None]] = {}
         """By class of caller and key: the last exclusive reservation without an answer, and the later shared ones."""
 
     @contextmanager
-    def join(self, caller_class: Hashable, claim: ClaimRequest) -> Iterator[Position]:
+    def join(self, caller_class: Hashable, claim: ClaimRequest) -> Iterator[OrderedClaim]:
         """Stand behind the reservations that clash with this one, until the block ends."""
-        position = Position(claim)
+        position = OrderedClaim(claim)
         for key, is_exclusive in position.is_exclusive.items():
             others = self.by_key.setdefault((caller_class, key), {})
             if is_exclusive:
