@@ -4,20 +4,25 @@ A few stored bytes can stand for gigabytes. No footer shows that in advance, and
 The child gets the file's bytes from its parent, so it needs no path and no credentials. They take turns:
 
     parent   a `Decode`, the size of the file, and the limit
-    child    `(size, offset)`, which the parent answers with these bytes; or
+    child    `(size, offset)`, which the parent answers with the number of these bytes, and them; or
              True and a batch, which the parent answers with whether it wants another; or
              None after the last batch; or the exception that has ended the file
 
-A batch is an Arrow stream, and all else is pickled. Invariant: the limits of the caller's process never change.
+A batch is an Arrow stream, the file's bytes are raw, and all else is pickled.
+
+Invariants: the limits of the caller's process never change. The child has room for the file's bytes before it requests
+them. Otherwise a MemoryError would leave some in the pipe, and they would be unpickled as the next message.
 """
 
 import atexit
+import os
 import pickle
 import subprocess
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import suppress
-from typing import IO, Any, BinaryIO, cast
+from io import BufferedReader
+from typing import IO, BinaryIO, cast
 lazy import resource
 
 import pyarrow as pa
@@ -90,7 +95,9 @@ def decode_apart(decode: Decode, stream: BinaryIO, size: int, memory_bytes: int)
         while (message := pickle.load(child.stdout)) is True or isinstance(message, tuple):
             if message is not True:
                 stream.seek(message[1])
-                _send(child.stdin, stream.read(message[0]))
+                data = stream.read(message[0])
+                _send(child.stdin, len(data), data)
+                del data
                 continue
             try:
                 yield from list(pa.ipc.open_stream(child.stdout))
@@ -109,18 +116,24 @@ def decode_apart(decode: Decode, stream: BinaryIO, size: int, memory_bytes: int)
         (_idle.put if is_idle else _stop)(child)
 
 
-def _send(pipe: IO[bytes], message: object) -> None:
+def _send(pipe: IO[bytes], message: object, raw: bytes = b"") -> None:
     pickle.dump(message, pipe)
+    pipe.write(raw)
     pipe.flush()
 
 
 def serve() -> None:
     """Run the child, until its parent closes the pipe."""
-    requests, replies = sys.stdin.buffer, sys.stdout.buffer
+    requests, replies = cast("BufferedReader", sys.stdin.buffer), sys.stdout.buffer
 
-    def read_at(size: int, offset: int) -> Any:
-        _send(replies, (size, offset))
-        return pickle.load(requests)
+    def read_at(size: int, offset: int) -> bytes:
+        data = bytearray(size)
+        try:
+            _send(replies, (size, offset))
+            length = requests.readinto(memoryview(data)[: pickle.load(requests)])
+        except MemoryError:  # even for a few bytes
+            os._exit(1)
+        return data.take_bytes(length)
 
     while True:
         decode, size, memory_bytes = pickle.load(requests)

@@ -1,5 +1,6 @@
 """The values that Arrow's types become, DataFrames, damaged Parquet, and the way back from an export."""
 
+import io
 import json
 import math
 import os
@@ -21,6 +22,7 @@ from shardkv.contrib.arrow import Dataset, write_arrow
 from shardkv.errors import InvalidArgument
 from shardkv.importing import sources
 from shardkv.importing.arrow import decoder_process, inputs, stored_rows
+from shardkv.importing.arrow.file_batches import arrow_batches
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, MANIFEST, PLAN
 from shardkv.importing.arrow.stored_values import to_objects
@@ -203,6 +205,15 @@ def test_a_killed_decoder_is_reported_and_replaced(tmp_path):
     with pytest.raises(InvalidArgument, match="has ended with the code -9"):
         list(batches)
     assert len(values_of(file)) == 9_000
+
+
+@pytest.mark.long
+def test_a_decoder_without_room_for_a_read_takes_no_bytes_of_the_file_for_a_message():
+    records, stream = pa.record_batch({"x": [bytes(100_000_000)]}), io.BytesIO()
+    with pa.ipc.new_stream(stream, records.schema) as writer:
+        writer.write(records)
+    with pytest.raises(MemoryError):
+        list(decoder_process.decode_apart(arrow_batches, stream, stream.tell(), 100_000_000))
 
 
 def test_a_frozen_program_decodes_by_itself(tmp_path, monkeypatch):
