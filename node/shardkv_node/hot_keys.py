@@ -150,13 +150,17 @@ class _KeyspaceWindow:
                     self._offer([follow.prefix + name for name, _ in found], [row for _, row in found], _as_read)
 
     def _observe_range(self, call: Call, answer: CountReply | DeleteRangeReply) -> None:
-        """Its keys are not kept, so its rows count for the prefix that they share. One that finds none counts once."""
+        """Its keys are not kept, so its rows count for the prefix that they share. One that finds none counts once.
+
+        A count may cover several shards of a hash keyspace. Each gets an equal part of its rows.
+        """
         is_count = isinstance(answer, CountReply)
         wanted = (Count if is_count else DeleteRange).decode(call.payload)
-        prefix, shard = prefix_of_range(wanted.start, wanted.stop), shard_of(call.route or 0)
+        prefix, shards = prefix_of_range(wanted.start, wanted.stop), [*map(shard_of, routes_of(call) or [0])]
         is_whole_keyspace = self._start is None and self._stop is None
-        if (is_whole_keyspace or shard in self._shards) and self._may_show(prefix):
-            rows = max(1, rows_in(call, answer))
+        sampled = shards if is_whole_keyspace else [*self._shards.intersection(shards)]
+        if sampled and self._may_show(prefix):
+            shard, rows = sampled[0], max(1, rows_in(call, answer)) * len(sampled) / len(shards)
             load = KeyLoad(prefix, shard, rows * is_count, rows * (not is_count), 0.0, self._view.name, is_range=True)
             self._sample.offer([load.weight], lambda place: load)
 

@@ -86,6 +86,16 @@ def test_all_keyspaces_are_sampled_and_each_row_of_a_range_or_snapshot_counts(sh
     assert prefixes[first, b"report"].reads_s > 5 * prefixes[second, b"report"].writes_s > 0
 
 
+def test_a_count_of_many_shards_is_seen_in_each(shared_cluster):
+    keyspace = shared_cluster.new_keyspace(shards=8)
+    with shared_cluster.client(keyspace=keyspace) as db, Admin(shared_cluster.address) as admin:
+        db.put_many({f"report:{number}": "x" for number in range(400)})
+        last = admin.shards(keyspace)[-1].id
+        with repeating(lambda stop: db.count(prefix="report:")):
+            found = first_result(lambda: admin.hot_keys(shard=last, seconds=SECONDS).prefixes_by_calls, timeout_s=10)
+    assert [each.key for each in found] == [b"report:"]
+
+
 def test_the_prefix_of_a_range_is_that_of_all_its_keys():
     keys = sorted(bytes(key) for length in range(4) for key in product(b"ab\xff", repeat=length))
     for start, stop in combinations(keys, 2):
