@@ -361,25 +361,38 @@ async def test_the_queue_timeout_behind_a_reservation_that_clashes_is_a_conflict
     first.cancel()
 
 
-def test_in_a_crowd_only_conflicts_on_keys_that_were_not_reserved_restart_the_timeout():
+@pytest.fixture
+def conflict_after_a_timeout():
+    """Run the next attempt of a call in a crowd. It reads some keys, and conflicts on the last."""
     now, backend = [0], Mock(release=tuple, reserve=lambda *_: (yield from ()) or True)
     retries = Retries(backend, Limits(), 1, lambda: now[0], lambda: Mock(footprint=Footprint(10), has_ended=True))
     retries.is_in_crowd = True
 
-    def conflict_after_a_timeout(key, *, writes):
+    def run(*keys, writes):
         with pytest.raises(StopIteration) as begun:
             next(retries.begin())
         attempt, now[0] = begun.value.value, now[0] + 1
-        attempt.footprint.add_reads({key: 1})
-        attempt.footprint.add_writes({key: DELETION} if writes else {})
-        attempt.conflict = changed(key)
+        attempt.footprint.add_reads(dict.fromkeys(keys, 1))
+        attempt.footprint.add_writes({keys[-1]: DELETION} if writes else {})
+        attempt.conflict = changed(keys[-1])
         list(retries.end(None))
 
-    for key in b"a", b"b", b"c":
-        conflict_after_a_timeout(key, writes=False)
-        conflict_after_a_timeout(key, writes=True)
+    return run
+
+
+def test_in_a_crowd_only_conflicts_on_keys_that_were_not_reserved_restart_the_timeout(conflict_after_a_timeout):
+    for keys in [b"a"], [b"a", b"b"], [b"a", b"b", b"c"]:
+        conflict_after_a_timeout(*keys, writes=False)
+        conflict_after_a_timeout(*keys, writes=True)
     with pytest.raises(TransactionConflict, match="7 attempts"):
-        conflict_after_a_timeout(b"a", writes=True)
+        conflict_after_a_timeout(b"c", b"b", b"a", writes=True)
+
+
+def test_in_a_crowd_a_call_that_uses_another_key_in_each_attempt_still_times_out(conflict_after_a_timeout):
+    for second in range(4):
+        conflict_after_a_timeout(b"hits:%d" % second, writes=True)
+    with pytest.raises(TransactionConflict, match="5 attempts"):
+        conflict_after_a_timeout(b"hits:4", writes=True)
 
 
 def test_a_check_that_outlasts_its_lease_is_no_conflict():
