@@ -39,6 +39,8 @@ CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")
 WEB_PROCESS = "web"
 """The name of the web process, whose role is that of a client."""
+ADMIN_CLIENT = "admin"
+"""The name in the hello of an `Admin`."""
 WAITS_FOR_CLOCK = ", which waits for its clock"
 """Follows the name of a node that has not started for that reason."""
 

@@ -15,7 +15,7 @@ import pytest
 import redis
 from msgspec.msgpack import decode
 
-from shardkv import Admin, AsyncClient, Client, InvalidArgument, LockHeld, OutcomeUnknown, SnapshotLost
+from shardkv import Admin, AsyncClient, Client, InvalidArgument, LockHeld, OutcomeUnknown, ShardKVError, SnapshotLost
 from shardkv.base.this_program import process_name
 from shardkv.client.core.target import to_target
 from shardkv.launcher.readiness import ask
@@ -226,6 +226,23 @@ def test_a_started_write_of_a_disconnected_client_is_applied_once_and_never_refu
                 assert [*admin.disconnect(writer.id).silent] == ["node-1"]
         assert (retried.result(), retries.get("n")) == (2, b"2")
         assert isinstance(unknown.exception(), OutcomeUnknown) and retries.get("m") in (b"1", b"2")
+
+
+@pytest.mark.long
+def test_a_client_that_has_taken_all_connections_is_listed_and_disconnected(tmp_path):
+    with (
+        cluster_world(tmp_path, "--nodes", "1", "--routers", "1", config="[limits]\nconnections_max = 20\n") as world,
+        ExitStack() as peers,
+    ):
+        for _ in range(20):
+            peers.enter_context(greeted(world, client_name="leak"))
+        with pytest.raises(ShardKVError, match="already has 20 connections"), world.client(timeout=0.2) as db:
+            db.ping()
+        found = json.loads(world.run("cluster", "clients", "--json", "--timeout", "5"))["clients"]
+        [id] = [each["id"] for each in found if each["name"] == "leak"]
+        assert "20 connections" in world.run("cluster", "disconnect", id)
+        with world.client() as db:
+            db.ping()
 
 
 @pytest.mark.long
