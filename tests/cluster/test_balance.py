@@ -29,10 +29,9 @@ def test_a_new_cluster_spreads_a_keyspace_but_keeps_what_was_placed_by_hand(tmp_
                 admin.wait_job(admin.split_shard(admin.shards("events")[-1].id, at=at).id)
             until(lambda: len({shard.node for shard in admin.shards("events")}) == 3, timeout_s=90)
             assert db.get_many([*rows]) == rows
-        assert "Size is uneven" in world.run("job", "list") and "Size is uneven" in world.logs()
-        assert any(
-            "Size is uneven" in job.get("reason", "") for job in json.loads(world.run("job", "list", "--json"))["jobs"]
-        )
+        reason = "Keyspace events is uneven"
+        assert reason in world.run("job", "list") and reason in world.logs()
+        assert any(reason in job.get("reason", "") for job in json.loads(world.run("job", "list", "--json"))["jobs"])
 
         [shard] = admin.shards("default")
         admin.wait_job(admin.move_shard(shard.id, "node-2" if shard.node == "node-1" else "node-1").id)

@@ -339,8 +339,8 @@ def test_with_the_routers_gone_keys_are_read_and_written_on(db: Any, world: Clus
             assert db.get(key) == b"%d" % number
         assert db.get_many(KEYS) == {key: b"%d" % number for number, key in enumerate(KEYS)}
         with pytest.raises(RouterUnavailable):
-            db.count(timeout=0.3)
+            db.status(timeout=0.3)
     finally:
         world.kill("launcher", number=signal.SIGCONT)
-    until(lambda: db.count(timeout=10) >= len(KEYS))
+    until(lambda: db.status(timeout=10))
     wait_direct(db)

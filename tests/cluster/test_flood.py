@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from shardkv import AsyncClient, Client, OutcomeUnknown
+from shardkv.client.aio.window import Window
 from tests.bench.stores import networked
 from tests.worlds import flood
 from tests.worlds.control_groups import ControlGroup
@@ -43,7 +44,7 @@ class Transfers:
         self.committed.add(receipt)
 
 
-async def flood_with_a_watch(store, groups, transfers):
+async def flood_with_a_watch(store, groups, transfers, has_windows):
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(AsyncClient(store.address)) for _ in range(4)]
         reader = await stack.enter_async_context(AsyncClient(store.address, timeout=60))
@@ -66,7 +67,8 @@ async def flood_with_a_watch(store, groups, transfers):
         status = asyncio.ensure_future(asyncio.to_thread(store.admin.status))
         outcomes = await callers.offer(rate, 15)
         assert outcomes["done"] and outcomes["Overloaded"] > outcomes["OutcomeUnknown"], outcomes
-        assert "is overloaded" in str((await status).advice)
+        advice = str((await status).advice)
+        assert has_windows or "is overloaded" in advice
         await callers.finish()
         for group in groups:
             group.limit_cpu(0)
@@ -76,14 +78,22 @@ async def flood_with_a_watch(store, groups, transfers):
         return seen
 
 
-def test_a_flood_costs_no_transfer_and_no_change():
+def enter_at_once(window, cost):
+    window.load += cost
+    return True
+
+
+@pytest.mark.parametrize("has_windows", [True, False], ids=["waits in the clients", "reaches the servers"])
+def test_a_flood_costs_no_transfer_and_no_change(monkeypatch, has_windows):
+    if not has_windows:
+        monkeypatch.setattr(Window, "try_enter", enter_at_once)
     transfers = Transfers()
     with ExitStack() as stack, networked() as store, Client(store.address, timeout=60) as db:
         db.put_many(dict.fromkeys(ACCOUNTS, "0"))
         groups = [stack.enter_context(ControlGroup(cores=1)) for _ in store.pids[1:-1]]
         for group, pid in zip(groups, store.pids[1:-1], strict=True):
             group.add(pid)
-        seen = asyncio.run(flood_with_a_watch(store, groups, transfers))
+        seen = asyncio.run(flood_with_a_watch(store, groups, transfers, has_windows))
         with db.snapshot() as snapshot:
             receipts = dict(snapshot.scan(prefix="receipt:"))
             balances = {key: int(value) for key, value in snapshot.scan(prefix="account:")}

@@ -22,7 +22,8 @@ from hypothesis import strategies as st
 
 from shardkv.errors import LocalProtocolError
 from shardkv.transport.address import Address, parse_address
-from shardkv.wire.frames import SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
+from shardkv.transport.frame_connection import VERSION_1_START
+from shardkv.wire.frames import HEADER_BYTES, SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Op
 from shardkv_router.protocols.recognizer import recognize
 from tests.cases import effort
@@ -290,7 +291,11 @@ def converse(where: Address, writes: list[bytes]) -> None:
     if (sent := b"".join(writes)) and recognize(sent) not in ("wire", "tls", None):
         return  # it may be answered in another protocol
     decoder = FrameDecoder(64 * MIB)
-    replies = [decode_reply(body) for body in decoder.feed(bytes(heard))]
+    bodies = decoder.feed(bytes(heard))
+    if bodies and sent[HEADER_BYTES:].startswith(VERSION_1_START):
+        assert len(bodies) == 1 and (b"version_mismatch" in bodies[0] or isinstance(decode_reply(bodies[0]), Refused))
+        return  # in a frame of that version
+    replies = [decode_reply(body) for body in bodies]
     assert not decoder.held_bytes, "the reply stream ends inside a frame"
     codes = [reply.code if isinstance(reply, Refused) else "" for reply in replies]
     refusals = [place for place, code in enumerate(codes) if code in PROTOCOL_ERRORS and not replies[place].id]

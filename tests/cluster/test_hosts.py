@@ -211,6 +211,8 @@ def test_a_machine_that_died_for_good_is_removed_and_comes_back_under_a_new_name
             assert done.returncode == 0, done.stderr
             assert {admin.wait_job(job.id).state for job in admin.jobs()} == {"done"}
             world.start_unit("node-9", host="host-3")
+            done = world.command("cluster", "forget-loss", "default", "--yes", "--router", world.addresses[0])
+            assert done.returncode == 0, done.stderr
             until(lambda: status_is_well(world, removed="node-3"), timeout_s=60, what="all is well again")
             refusals = [line for line in world.log("router-1").splitlines() if "peer_refused" in line]
             assert not refusals
