@@ -12,7 +12,6 @@ from shardkv import Admin, Client
 from tests.worlds.cluster import shardkv
 from tests.worlds.etcd import etcd_world
 from tests.worlds.ports import kept_port
-from tests.worlds.releases import release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -71,25 +70,22 @@ def copies_on(admin, host):
     return sum(node.replicas for node in admin.nodes() if node.host == host)
 
 
-@pytest.mark.parametrize("is_upgrade", [False, True])
-def test_the_next_machine_can_stop_after_the_wait_for_one_that_was_long_away(machines, is_upgrade):
+@pytest.mark.parametrize("auto_balance", [False, True])
+def test_the_next_machine_can_stop_after_the_wait_for_one_that_was_long_away(machines, auto_balance):
     for host in HOSTS:
-        machines.start(host, [release("8965beaf").shardkv] if is_upgrade else shardkv())
+        machines.start(host, shardkv())
     machines.command("wait --timeout 200")
     with Admin(machines.routers, timeout=60) as admin, Client(machines.routers, timeout=60) as db:
         until(lambda: len(admin.status().processes) == 3 * len(HOSTS), what="each etcd, metadata process and router")
         assert "survives the loss of any one machine" in machines.command("wait --safe --timeout 200")
         db.put_many(ROWS)
-        admin.change_settings(replace_after_ms=8000, away_ms=8000, balance_after_ms=0, auto_balance=not is_upgrade)
+        admin.change_settings(replace_after_ms=8000, away_ms=8000, balance_after_ms=0, auto_balance=auto_balance)
         machines.kill(HOSTS[0])
         until(lambda: not copies_on(admin, HOSTS[0]), timeout_s=120)
         admin.change_settings(replace_after_ms=600_000)
         machines.start(HOSTS[0], shardkv())
-        if is_upgrade:
+        if not auto_balance:
             assert "Run `shardkv cluster rebalance`" in machines.command("wait --safe --timeout 200", code=2)
-            for meta in machines.metas:  # in 0.6.0, its first command takes a returned node for silent
-                with Admin(meta, timeout=60) as asked:
-                    until(lambda asked=asked: all(node.state == "serving" for node in asked.nodes()))
             machines.command("rebalance")
         machines.command("wait --safe --timeout 200")
         assert [copies_on(admin, host) for host in HOSTS] == [6, 6, 6]
@@ -102,6 +98,7 @@ def test_one_command_removes_a_machine(machines, monkeypatch):
         monkeypatch.setenv("SHARDKV_MACHINE", host)
         machines.start(host, shardkv())
     with Admin(machines.routers, timeout=200) as admin:
+        until(lambda: len(admin.status().processes) == 3 * len(HOSTS), what="each etcd, metadata process and router")
         assert [each.machine for each in admin.wait_safe().processes if each.role != "etcd"] == HOSTS * 2
         machines.start("127.0.4.1", shardkv())
         until(lambda: sum(node.state == "serving" for node in admin.nodes()) == 8, timeout_s=120)

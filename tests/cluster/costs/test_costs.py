@@ -11,6 +11,7 @@ from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARE
 from tests.worlds.metered_server import ACCELERATORS
 
 pytestmark = pytest.mark.timeout(600)
+from tests.worlds.waiting import until
 
 TRIES_MAX = 10
 LARGE, HOUR = 10_000, 3600
@@ -77,6 +78,7 @@ def excess(site, name, tries=TRIES_MAX):
         exceeded = {column: shown[column] for column in exceeded if cost[column] > bounds[column]}
         if not exceeded:
             break
+        until(lambda: not site.cost(lambda _: None)["bytes"], timeout_s=60, what="the end of the compactions")
     print(f"{site.setup}; {site.place}; {name}: {shown}", {op: cost[op] for op in cost if op.isupper()})
     return exceeded
 
