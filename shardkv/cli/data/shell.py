@@ -51,8 +51,9 @@ def shell(target: ClientOptions) -> int:
     keyspace, and `quit` or Ctrl-D exits.
 
     Quote a key with spaces as in other shells: "two words". The value of `put` is the rest of the line, up to the
-    options at its end, so that you can type JSON and # as they are; surrounding quotes are removed. A key keeps a
-    backslash before a letter, a digit or another backslash, so that you can paste it from `scan`.
+    options at its end, so that you can type JSON and # as they are; surrounding quotes are removed. Quote a value
+    that contains a word such as --all. A key keeps a backslash before a letter, a digit or another backslash, so that
+    you can paste it from `scan`.
 
     If standard input is not a terminal, the shell runs the commands in it, one per line.
 
