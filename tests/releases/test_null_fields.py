@@ -1,6 +1,7 @@
 """Where the last release sends or stores a null, this one reads it."""
 
 import json
+import re
 from importlib import import_module
 
 import msgspec
@@ -29,12 +30,23 @@ HANDLED = {
 }
 
 
+def todays_structs():
+    """By name, which is unique, since their modules may have moved."""
+    for module in re.findall(r"\bshardkv\w*\.[\w.]+", OPTIONAL_FIELDS):
+        import_module(module)
+    kinds = [msgspec.Struct]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return {kind.__name__: kind for kind in kinds if kind.__module__.startswith("shardkv")}
+
+
 def test_a_field_that_may_be_null_stays_so():
     fields = json.loads(release(ELEVENTH).run(OPTIONAL_FIELDS))
     assert len(fields) > 100
-    refusing = set()
+    structs, refusing = todays_structs(), set()
+    assert sum(name in structs for _, name, _ in fields) > 0.9 * len(fields)
     for module, name, field in fields:
-        if module.endswith("wire_v1") or not (kind := getattr(import_module(module), name, None)):
+        if module.endswith("wire_v1") or not (kind := structs.get(name)):
             continue
         for each in msgspec.structs.fields(kind):
             if each.name == field:

@@ -9,9 +9,9 @@ from shardkv.base import no_wait
 from tests.cluster.costs.meter import CACHE, DISK, FULL_CACHE, PLACES, Setup, Site, metered_cluster
 from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARED_READS, WRITES
 from tests.worlds.metered_server import ACCELERATORS
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
-from tests.worlds.waiting import until
 
 TRIES_MAX = 10
 LARGE, HOUR = 10_000, 3600
