@@ -34,7 +34,11 @@ def checked_cluster(release, directory):
     expected = json.loads((directory / "expected.json").read_text())
     with Engine.open(directory / "embedded", workers=0) as store:
         assert read(store) == expected["embedded"]
-    with closing(ClusterWorld(directory, "--routers", "1")) as world, Admin(world.address, timeout=30) as admin:
+    forget = ("--forget", "config") if release == "0.11.0" else ()  # it remembers the path from where it was made
+    with (
+        closing(ClusterWorld(directory, "--routers", "1", *forget)) as world,
+        Admin(world.address, timeout=30) as admin,
+    ):
         world.start()
         for shard, (number, node, epoch) in zip(admin.shards(), expected["shards"], strict=True):
             has_new_primary = len(shard.replicas) > 1 and shard.epoch > epoch
