@@ -1,11 +1,12 @@
 """The first step of a count in a hash keyspace: one request to each node, and what its answer leaves to count. Pure.
 
-That ends a short count. A long one continues in each shard by itself, which needs no merge. Routers and direct clients
-both use it.
+That ends a count of up to about 30,000 keys on each node. A router continues a longer one in each shard that is left.
+Routers and direct clients both use it.
 """
 
 from collections.abc import Sequence
 
+from shardkv.errors import RemoteProtocolError
 from shardkv.topology.coverage import check_progress
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.frames import route_of
@@ -21,11 +22,13 @@ def node_count(count: Count, shards: Sequence[ShardDocument]) -> tuple[Count, in
 def with_left(reply: CountReply, count: Count, shards: Sequence[ShardDocument]) -> CountReply:
     """Return a node's answer with the shards that are `left`, as a router has them. Raises RemoteProtocolError."""
     covered = shards if reply.has_others else shards[:1]
+    starts = dict(reply.left) if reply.frontier is None else {shard.id: reply.frontier for shard in covered}
+    if not starts.keys() <= {shard.id for shard in covered}:
+        raise RemoteProtocolError("A node's count names a shard that it was not asked for.")
+    for number, start in starts.items():
+        check_progress(count.start, start, number)
     left = [(shard.id, count.start) for shard in shards[len(covered) :]]
-    if reply.frontier is not None:
-        check_progress(count.start, reply.frontier, shards[0].id)
-        left += [(shard.id, reply.frontier) for shard in covered]
-    return CountReply(reply.count, None, [], left)
+    return CountReply(reply.count, None, [], [*left, *starts.items()])
 
 
 def added_up(replies: Sequence[CountReply]) -> CountReply:

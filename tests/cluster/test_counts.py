@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv_node.reads.long_calls import COUNT_STEPS, STEP_ROWS
+from shardkv_node.reads.long_calls import NODE_COUNT_STEPS, STEP_ROWS
 from tests.worlds.waiting import until
 
 
@@ -27,8 +27,14 @@ def test_a_short_count_sends_one_request_to_each_node(shared_cluster, direct):
         until(lambda: requests_of(db, lambda: db.count("key:100", "key:200")) == expected, timeout_s=10)
 
 
+def test_a_node_finishes_the_shards_of_a_count_that_needs_several_steps(shared_cluster):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace()) as db:
+        db.put_many({f"key:{number}": "" for number in range(20 * STEP_ROWS)})
+        until(lambda: requests_of(db, db.count) == (20 * STEP_ROWS, 0, {1}), timeout_s=10)
+
+
 def test_a_long_count_has_each_key_once(shared_cluster):
-    keyspace, crowd = shared_cluster.new_keyspace(), COUNT_STEPS * STEP_ROWS + 500
+    keyspace, crowd = shared_cluster.new_keyspace(), NODE_COUNT_STEPS * STEP_ROWS + 500
     with (
         shared_cluster.client(keyspace=keyspace) as db,
         shared_cluster.client(keyspace=keyspace, direct=False) as routed,
