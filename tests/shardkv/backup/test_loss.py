@@ -44,7 +44,9 @@ def test_only_the_lost_keys_are_put_back_and_later_writes_stay(tmp_path, capsys)
                 admin.restore_backup(location, at=at, replace=True)
 
         assert main(["backup", "restore", str(location), "--lost", "--dry-run", *router]) == 0
-        assert capsys.readouterr().out.split()[-6:] == ["default", str(len(lost) - 1), "0", "0", "0", "1"]
+        assert ["default", str(len(lost) - 1), "0", "0", "0", "1"] in map(
+            str.split, capsys.readouterr().out.splitlines()
+        )
         admin.restore_backup(location, lost=True, as_name="before")
         assert {value for value, _ in contents(world, "before").values()} == {b"stored"}
 
