@@ -3,7 +3,8 @@
 The cluster starts with the first test that uses it, and stops after the last one. Each test gets an empty keyspace.
 After each test, paused nodes are resumed and added nodes are removed.
 
-pytest imports this module in every run, so imports that only a running cluster needs are inside the functions.
+pytest imports this module in every run, and reads each of its names. That would resolve a `lazy from`, so what only a
+running cluster needs is named by its module.
 """
 
 import contextlib
@@ -21,14 +22,12 @@ from typing import Any
 import pytest
 
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
-lazy from shardkv.admin.admin import Admin
-lazy from shardkv.base.interpreter import python_environment, python_executable
-lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.core.arguments import address_in
-lazy from shardkv.launcher.processes import RunningProcess, take_over
-lazy from shardkv.launcher.running_cluster import stop_cluster
-lazy from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
-lazy from shardkv.launcher.up import PARENT_VARIABLE
+lazy import shardkv.base.interpreter
+lazy import shardkv.client.core.arguments
+lazy import shardkv.launcher.processes
+lazy import shardkv.launcher.running_cluster
+lazy import shardkv.launcher.state
+lazy import shardkv.launcher.up
 
 TIMEOUT_S = 60.0
 """Timeout for starting the cluster, and for adding and removing a node."""
@@ -77,9 +76,9 @@ class ShardkvCluster:
     def __repr__(self) -> str:
         return f"<ShardkvCluster at {self.address}, keyspace {self.keyspace!r}>"
 
-    def client(self, **options: Any) -> Client[Any]:
+    def client(self, **options: Any) -> shardkv.Client[Any]:
         """Return a client of this test's keyspace. It is closed after the test. `options`: arguments of `Client`."""
-        client: Client[Any] = Client(self.address, **{"keyspace": self.keyspace, **options})
+        client: shardkv.Client[Any] = shardkv.Client(self.address, **{"keyspace": self.keyspace, **options})
         return self._cleanup.enter_context(client)
 
     @property
@@ -151,15 +150,15 @@ class ShardkvCluster:
             admin.wait_job(admin.remove_node(name).id)
 
     @contextlib.contextmanager
-    def _process(self, name: str) -> Iterator[RunningProcess]:
+    def _process(self, name: str) -> Iterator[shardkv.launcher.processes.RunningProcess]:
         """Wait until the process of a node is running, and return it."""
-        layout, deadline = ClusterPaths(self.data_dir), time.monotonic() + TIMEOUT_S
+        layout, deadline = shardkv.launcher.state.ClusterPaths(self.data_dir), time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
-            file = read_state(layout.processes_file, ProcessesFile)
+            file = shardkv.launcher.state.read_state(layout.processes_file, shardkv.launcher.state.ProcessesFile)
             records = {record.name: record for record in file.processes if record.role == "node"} if file else {}
             if name not in records:
                 raise InvalidArgument(f"There is no node {name!r}; known are {', '.join(records)}.")
-            process = take_over(records[name], layout)
+            process = shardkv.launcher.processes.take_over(records[name], layout)
             if process is not None:
                 try:
                     yield process
@@ -189,13 +188,13 @@ def _shardkv_running(
     pid = os.getpid()
     with output.open("wb") as file:
         launcher = subprocess.Popen(
-            [python_executable(), "-P", "-m", "shardkv", "cluster", "up", *options],
+            [shardkv.base.interpreter.python_executable(), "-P", "-m", "shardkv", "cluster", "up", *options],
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,
             start_new_session=True,
             cwd=directory,
-            env={**python_environment(), PARENT_VARIABLE: str(pid)},
+            env={**shardkv.base.interpreter.python_environment(), shardkv.launcher.up.PARENT_VARIABLE: str(pid)},
         )
     try:
         yield _wait_serving(launcher, data_dir, output, int(nodes)), data_dir, itertools.count(1)
@@ -204,7 +203,8 @@ def _shardkv_running(
             launcher.terminate()
             launcher.wait()
             with contextlib.suppress(LaunchError):  # its data directory was deleted
-                stop_cluster(ClusterPaths(data_dir), grace_s=10)  # a killed launcher leaves its processes running
+                # A killed launcher leaves its processes running.
+                shardkv.launcher.running_cluster.stop_cluster(shardkv.launcher.state.ClusterPaths(data_dir), grace_s=10)
 
 
 ClusterFactory = Callable[[], contextlib.AbstractContextManager[ShardkvCluster]]
@@ -232,7 +232,7 @@ def shardkv_cluster(shardkv_cluster_factory: ClusterFactory) -> Iterator[Shardkv
 
 @contextlib.contextmanager
 def _with_new_keyspace(address: str, data_dir: Path, numbers: Iterator[int]) -> Iterator[ShardkvCluster]:
-    if not ClusterPaths(data_dir).lock.exists():
+    if not shardkv.launcher.state.ClusterPaths(data_dir).lock.exists():
         raise LaunchError(f"The data directory {data_dir} of the cluster for the tests was deleted or moved.")
     pid, cleanup = os.getpid(), contextlib.ExitStack()
     keyspace = f"test-{pid}-{next(numbers)}"  # forked children continue with the same numbers
@@ -251,8 +251,8 @@ def _drop(address: str, keyspace: str) -> None:
         admin.drop_keyspace(keyspace)
 
 
-def _admin(address: str, *, timeout: float = TIMEOUT_S) -> Admin:
-    return Admin(address, timeout=timeout)
+def _admin(address: str, *, timeout: float = TIMEOUT_S) -> shardkv.Admin:
+    return shardkv.Admin(address, timeout=timeout)
 
 
 def _wait_serving(launcher: subprocess.Popen[bytes], data_dir: Path, output: Path, nodes: int) -> str:
@@ -260,7 +260,7 @@ def _wait_serving(launcher: subprocess.Popen[bytes], data_dir: Path, output: Pat
     deadline = time.monotonic() + TIMEOUT_S
     while launcher.poll() is None and time.monotonic() < deadline:
         with contextlib.suppress(ShardKVError):
-            address = address_in(data_dir)
+            address = shardkv.client.core.arguments.address_in(data_dir)
             if address is not None:
                 with _admin(address, timeout=1) as admin:
                     if [node.state for node in admin.nodes()].count("serving") == nodes:
