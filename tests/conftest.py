@@ -41,6 +41,7 @@ os.environ["PYTHONWARNINGS"] = ",".join(
         "error::DeprecationWarning",
         "error::PendingDeprecationWarning",
         "ignore:This process:DeprecationWarning:__main__",  # some scripts fork beside their threads on purpose
+        "ignore:This process:DeprecationWarning:gevent.os",  # its `Popen` forks beside its own threads, before an exec
     )
 )
 FORKS.adopt_environment()
