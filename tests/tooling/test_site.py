@@ -22,6 +22,12 @@ FILES = {
 }
 
 
+@pytest.fixture(autouse=True)
+def usual_warnings(monkeypatch):
+    """The process of Sphinx runs no code of ours, and MyST uses what Sphinx has deprecated."""
+    monkeypatch.delenv("PYTHONWARNINGS")
+
+
 @pytest.fixture
 def project(tmp_path):
     root = tmp_path / "project"
