@@ -25,6 +25,7 @@ class Callers:
         self._loop = scheduler.Loop(f"audit-{next(scheduler.serial)}")
         self._greeting = [["AUTH", *login.values()]] * bool(login) + [["SELECT", keyspace]]
         self._idle_connections = []
+        self.redis_errors = REDIS_ERRORS
         self._program = self._wait(_connect(keyspace, login))
 
     def call(self, key, *arguments):
@@ -63,7 +64,7 @@ class Callers:
         self._idle_connections.append(connection)
         nested = replies[-1] if isinstance(replies[-1], list) else []
         for error in (each for each in replies + nested if isinstance(each, Exception)):
-            kinds = [kind for code, kind in REDIS_ERRORS.items() if code in error.message]
+            kinds = [kind for code, kind in self.redis_errors.items() if code in error.message]
             raise kinds[0](error.message) if kinds else error
         return replies[-1]
 

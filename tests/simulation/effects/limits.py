@@ -5,6 +5,7 @@ from functools import partial
 from shardkv import KeyspaceFull, WriteBatch, errors
 from tests.simulation.effects import upkeep
 from tests.simulation.effects.audit import ROOMY_BYTES, Audit
+from tests.simulation.effects.callers import REDIS_ERRORS
 from tests.simulation.workloads.quotas import EVICTED_TO, MARGIN, RESERVE_BYTES, SETTLE_S
 from tests.simulation.workloads.rows import require
 from tests.simulation.workloads.solo import equal, refused
@@ -66,7 +67,13 @@ class Limits(Audit):
             rng.choice(upkeep.CHANGES)(self)
             scheduler.run(SETTLE_S)  # or the reported size may be that of the last primary
         self._settle("With a new limit")
+        if self.cluster.shape.router.get("redis_atomic") is False:
+            # A MULTI has then run in its other shard, where it deletes an absent key. `compare` checks the rows.
+            self.callers.redis_errors = REDIS_ERRORS | {
+                f"others not: Keyspace '{self.keyspace}' has no room": KeyspaceFull
+            }
         self.write(writes, refusal_of=_refusal_when_full)
+        self.callers.redis_errors = REDIS_ERRORS
         batch = WriteBatch()
         batch.delete(next(iter(ballast)))
         batch.put(self.new_key(), bytes(MAX_BYTES // 4 + RESERVE_BYTES + 100))
