@@ -46,6 +46,7 @@ with Client(address, keyspace=keyspace, timeout=30) as db, Admin(address, secret
 """
 MACOS = """
 hide(os, "pipe2 fdatasync posix_fallocate posix_fadvise pidfd_open waitid sched_getaffinity")
+os.process_cpu_count = os.cpu_count  # as `os` defines it without that function
 hide(socket, "SOCK_NONBLOCK SO_PEERCRED TCP_USER_TIMEOUT TCP_KEEPIDLE")
 from shardkv.base import system
 system.sys, system.HAS_PROC = types.SimpleNamespace(platform="not linux", maxsize=sys.maxsize), False
