@@ -1,11 +1,11 @@
-"""Measure docs/performance.md, apart from its large runs, and write the tables into it.
+"""Measure docs/performance.md, apart from its section on overload, and write the tables into it.
 
     python -m tests.bench                 everything; `ycsb` alone takes up to an hour on two fast cores
     python -m tests.bench ycsb queues     the sections whose names start like this
     python -m tests.bench --scale 0.01 --rounds 1 --output /tmp/trial.md
 
 Use a quiet machine with 15 GB of free disk. It needs the extras `test` and `bench`, and the Debian packages postgresql,
-redis-server and etcd-server. `failover` needs root. Each section is saved as soon as it is measured.
+redis-server, etcd-server and libleveldb-dev. `failover` needs root. Each section is saved as soon as it is measured.
 One that fails keeps its old text, and the command then exits with 1.
 """
 

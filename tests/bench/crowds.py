@@ -1,7 +1,6 @@
 """What a crowd of callers gets from three nodes with default settings, and from PostgreSQL.
 
-    python -m tests.bench crowds                                the table of the manual
-    python -m tests.bench.crowds two:loop:8 two:rate:3x:4       only prints these runs
+    python -m tests.bench.crowds two:loop:8 two:rate:3x:4       prints these runs; docs/performance.md names more
 
 A run is KIND:MODE:NUMBER[:PROGRAMS]. crowd_callers.py has the kinds. The modes:
 
@@ -25,14 +24,12 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
-from statistics import median
 from typing import Any
 
 from shardkv import Client, ShardKVError
 from shardkv.base.units import DEFAULT_TIMEOUT_S
 from tests.bench import crowd_callers as callers
 from tests.bench.crowd_callers import HOT, KEYS, Ended, Plan
-from tests.bench.figures import Effort, rounded, table
 from tests.bench.postgres import postgres_store
 from tests.bench.stores import BenchStore, launched
 
@@ -41,26 +38,12 @@ WARM_UP_S = DEFAULT_TIMEOUT_S + 1
 """Until the queues have filled. It is the same without overload, since a store is faster in its first seconds."""
 MEASURED_S = 4
 LIGHT_TIMEOUT_S = 0.25
-ROWS = {
-    "transfers between two accounts, per second, 8 callers": ("two:loop:8", "rate"),
-    "the same, of that rate, while four programs offer three times as much": ("two:rate:3x:4", "of peak"),
-    "the same, with 25 seconds of work at once: successes": ("two:burst:25x", "successes"),
-    "updates of one record, per second, 8 callers": ("table:loop:8", "rate"),
-    "3,000 of them at once that succeed": ("table:burst:3000", "done"),
-    "transactions on distinct keys, per second, 64 callers": ("distinct:loop:64", "rate"),
-    "10,000 of them at once that succeed": ("distinct:burst:10000", "done"),
-    "`put_many` of 100 keys, per second, 64 callers": ("put_many:loop:64", "rate"),
-    "12 seconds of them at once: successes": ("put_many:burst:12x", "successes"),
-    f"another program's gets that succeed within {LIGHT_TIMEOUT_S} s beside 300 counts": ("count:loop:300", "light"),
-}
-"""The run and the figure of each row."""
 
 
 @dataclass
 class Result:
     outcomes: Counter[str]
     per_s: float
-    peak_per_s: float
     slowest_s: float
     server_ms: float
     client_ms: float
@@ -70,16 +53,6 @@ class Result:
     light: list[bool]
     """Whether each get of another program was in time."""
 
-    def figure(self, name: str) -> float:
-        done, calls = self.outcomes["done"], self.outcomes.total()
-        return {
-            "rate": self.per_s,
-            "done": done,
-            "of peak": self.per_s / self.peak_per_s,
-            "successes": done / calls,
-            "light": sum(self.light) / max(1, len(self.light)),
-        }[name]
-
 
 @dataclass
 class Contender:
@@ -87,7 +60,6 @@ class Contender:
 
     store: BenchStore
     db: Client | None
-    scale: float = 1
     delay_s: float = 0
     cancel_s: float | None = None
     overload_s: float = WARM_UP_S + MEASURED_S
@@ -100,9 +72,8 @@ class Contender:
         """`options`: of the clients."""
         kind, mode, number, programs = [*run.split(":"), "1"][:4]
         calls = float(number[:-1]) * self.peaks[kind] if number.endswith("x") else int(number)
-        calls *= self.scale if mode == "burst" else 1
-        until = self.scale * (self.overload_s if mode == "rate" else self.loop_s)
-        since = self.scale * WARM_UP_S if mode == "rate" else until * WARM_UP_S / (WARM_UP_S + MEASURED_S)
+        until = self.overload_s if mode == "rate" else self.loop_s
+        since = WARM_UP_S if mode == "rate" else until * WARM_UP_S / (WARM_UP_S + MEASURED_S)
         plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until, self.delay_s, self.cancel_s)
         counters = HOT.get(kind, []) if self.db else []
         if self.db:
@@ -118,10 +89,8 @@ class Contender:
             since, until = 0, max(call.at_s for call in ended)
         per_s = sum(call.outcome == "done" and since <= call.at_s <= until for call in ended) / (until - since)
         times_ms = (1000 * each / max(outcomes["done"], 1) for each in (server_s, client_s))
-        peak_per_s = self.peaks.setdefault(kind, max(per_s, 1))
-        return Result(
-            outcomes, per_s, peak_per_s, max(call.took_s for call in ended), *times_ms, _backlogs(ended), light
-        )
+        self.peaks.setdefault(kind, max(per_s, 1))
+        return Result(outcomes, per_s, max(call.took_s for call in ended), *times_ms, _backlogs(ended), light)
 
     def _run_programs(self, plan: Plan, count: int, options: dict[str, Any]) -> tuple[list[Ended], float, float, list]:
         """Return the calls, the CPU time of the programs and of the servers, and the outcomes of the light gets."""
@@ -181,7 +150,7 @@ def _without_warnings() -> Iterator[None]:
 
 
 @contextmanager
-def contender(name: str, replicas: int, scale: float = 1, nodes: int = 3) -> Iterator[Contender]:
+def contender(name: str, replicas: int, nodes: int = 3) -> Iterator[Contender]:
     if name == "shardkv":
         with (
             launched(f"--nodes={nodes}", f"--replicas={replicas}") as store,
@@ -189,7 +158,7 @@ def contender(name: str, replicas: int, scale: float = 1, nodes: int = 3) -> Ite
         ):
             db.put_many(dict.fromkeys(KEYS, callers.VALUE))
             db.table(callers.ITEMS).put(callers.Item("tea", 0))
-            yield Contender(store, db, scale)
+            yield Contender(store, db)
         return
     import psycopg
 
@@ -198,34 +167,7 @@ def contender(name: str, replicas: int, scale: float = 1, nodes: int = 3) -> Ite
             connection.execute("CREATE TABLE kv (k text PRIMARY KEY, v int)")
             connection.execute("INSERT INTO kv SELECT unnest(%s::text[]), 0", [[*HOT["one"], *HOT["two"], *KEYS]])
             connection.execute("ANALYZE")
-        yield Contender(store, None, scale)
-
-
-def figures_of(name: str, replicas: int, scale: float) -> dict[str, float]:
-    """Measure the rows of the table that a store has, on a new instance."""
-    figures = {}
-    with _without_warnings(), contender(name, replicas, scale) as running:
-        for title, (run, figure) in ROWS.items():
-            if running.db or run.startswith(callers.POSTGRES_KINDS):
-                figures[title] = running.measure(run).figure(figure)
-    return figures
-
-
-def useful_calls(effort: Effort) -> Iterator[str]:
-    def cell(title: str, rounds: list[dict[str, float]]) -> str:
-        if title not in rounds[0]:
-            return ""
-        figure = median(each[title] for each in rounds)
-        return rounded(figure) if ROWS[title][1] in ("rate", "done") else f"{figure:.1%}"
-
-    sides = [(name, replicas) for replicas in (1, 3) for name in ("shardkv", "PostgreSQL")]
-    results = effort.turns(lambda side: figures_of(*side, effort.scale), sides)
-    yield f"""Three nodes, default settings, and one asyncio client in each program. A rate is measured for
-        {effort.scale * MEASURED_S:g} s, after {effort.scale * WARM_UP_S:g} s in which the queues fill. PostgreSQL locks
-        its rows with `FOR UPDATE`, and a call waits up to {DEFAULT_TIMEOUT_S:g} s for one of its program's
-        {callers.POOL} connections. Its replicas are synchronous standbys."""
-    columns = [name if replicas == 1 else f"{name}, three replicas" for name, replicas in sides]
-    yield table(["", *columns], ([title, *(cell(title, rounds) for rounds in results)] for title in ROWS))
+        yield Contender(store, None)
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -1,4 +1,4 @@
-"""The storage engine beside LevelDB and RocksDB, all called from Python."""
+"""The storage engine beside LevelDB, both called from Python."""
 
 import multiprocessing
 import random
@@ -10,7 +10,7 @@ from contextlib import closing
 
 import psutil
 
-from tests.bench.engine_contenders import CONTENDERS, Budget, Handle, open_store
+from tests.bench.engine_contenders import OURS, Budget, Handle, open_store
 from tests.bench.figures import Effort, comparison, cost_comparison
 from tests.bench.footprint import pss_bytes
 from tests.bench.gigabytes_rows import keys_of
@@ -86,11 +86,11 @@ def embedded(effort: Effort) -> Iterator[str]:
             return process.submit(all_works, name, rows).result()
 
     rows = effort.scaled(BATCHES) * BATCH_ROWS
-    yield f"""All stores are called from Python, with {rows:,} random keys and values that compress to half. They have
-        the same memtables, cache and filters, and use lz4 (LevelDB: snappy). The load does not sync, and only
+    yield f"""Both stores are called from Python, with {rows:,} random keys and values that compress to half. They have
+        the same memtables, cache and filters, and shardkv uses lz4 and LevelDB snappy. The load does not sync, and only
         its calls are timed."""
-    sides = effort.turns(turn, CONTENDERS)
+    sides = effort.turns(turn, [OURS, "leveldb"])
     rates = {title: [[figures[title] for figures in side] for side in sides] for title in sides[0][0]}
     costs = {title: rates.pop(title) for title in (MEMORY, SLOWEST)}
-    yield comparison("rows or seeks per second", ["LevelDB", "RocksDB"], rates)
-    yield cost_comparison(["LevelDB", "RocksDB"], costs)
+    yield comparison("rows or seeks per second", ["LevelDB"], rates)
+    yield cost_comparison(["LevelDB"], costs)

@@ -22,7 +22,6 @@ from typing import Any
 
 OURS = "shardkv"
 MODULES = {OURS: "shardkv_node", "leveldb": "plyvel", "rocksdb": "rocksdict"}
-CONTENDERS = tuple(MODULES)
 
 FILTER_BITS = 10
 L0_TRIGGER = 4

@@ -100,9 +100,9 @@ def test_the_interfaces_are_timed_beside_a_peer_and_the_last_release(capsys):
 
 
 @pytest.mark.long
-def test_each_row_of_the_crowds_is_measured():
-    figures = crowds.figures_of("shardkv", 1, scale=0.02)
-    assert figures.keys() == crowds.ROWS.keys() and figures["12 seconds of them at once: successes"] == 1
+def test_a_crowd_is_measured_against_the_rate_of_a_few_callers(capsys):
+    crowds.main(["--loop-seconds=0.5", "two:loop:8", "two:burst:1x", "put_many:burst:300"])
+    assert "put_many:burst:300: {'done': 300}" in capsys.readouterr().out
 
 
 @pytest.mark.long
