@@ -323,7 +323,8 @@ def status(
 
     # The verdict
 
-    The first line, the status page and the metric `verdict` agree. In JSON, it is `cluster.verdict`.
+    The first line, the status page and the metric `verdict` agree. In JSON, it is `cluster.verdict.state`, with its
+    `reason`. The `state` at the top is there only for a local cluster, and is `degraded` for any verdict but `serving`.
 
     - outage: some shards are unavailable, or no router serves.
 

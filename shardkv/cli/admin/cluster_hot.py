@@ -73,7 +73,7 @@ def _text(found: HotKeys, shard: int | None) -> str:
     if not (found.calls_s or found.conflicts_s):
         return f"{subject} had no calls{scope} in {found.seconds:.1f} s."
     load = f"{rate_text(found.calls_s)} calls/s and {size_text(found.bytes_s)}/s"
-    parts = [f"{subject} had {load}{scope} in {found.seconds:.1f} s."]
+    parts = [f"{subject} had {load}{scope} in {found.seconds:.1f} s. Each row counts as a call."]
     if not found.keys_by_calls:
         parts.append("No single key stands out.")
     for name in LISTS:
