@@ -186,7 +186,7 @@ def peer_process(sock: socket.socket) -> tuple[int, str]:
             pid = _UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0]
             with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
                 return pid, file.read().strip()
-        except OSError:
+        except OSError, ValueError:  # the latter if uvloop has closed it
             pass
     return 0, ""
 
