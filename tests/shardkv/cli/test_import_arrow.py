@@ -179,7 +179,9 @@ def test_rows_that_exceed_the_memory_together_are_read_one_by_one(tmp_path, monk
 
 
 def decoders():
-    return [each for each in psutil.Process().children() if "decoder_process" in "".join(each.cmdline())]
+    """Other tests may have left children that have ended."""
+    children = (each for each in psutil.process_iter(["ppid", "cmdline"]) if each.info["ppid"] == os.getpid())
+    return [each for each in children if "decoder_process" in "".join(each.info["cmdline"] or ())]
 
 
 def test_a_library_call_limits_only_its_decoder_which_serves_many_files(tmp_path, monkeypatch):
