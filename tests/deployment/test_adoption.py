@@ -204,7 +204,9 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         assert "Warning" in world.run("box-1", "shardkv host close-old-access").stdout
         assert b"TLS" in redis_get(a)
         for damage in ("true", f"rm -r {DATA}/run"):
-            for shardkv in ("shardkv", *earlier):
-                printed = developer.run(world, f"{damage}; ! {shardkv} cluster up --detach --port 7800")
+            starts = [f"{shardkv} cluster up --detach" for shardkv in ("shardkv", *earlier[:-1])]
+            # The launcher of 0.1.0 needs `os.pidfd_open`, which some builds of Python lack.
+            for start in *starts, f"{earlier[-1]} meta run --data-dir {DATA}/meta":
+                printed = developer.run(world, f"{damage}; ! {start} --port 7800")
                 assert any(reason in printed for reason in ("adopted", "format 2", "not a shardkv metadata store"))
         assert "401" in developer.run(world, PAGE, code=1)
