@@ -62,6 +62,7 @@ def _set_clocks_back(story):
     nodes = [story.cluster.machines[name] for name in story.cluster.nodes]
     story.faults.heal()
     story.wait(lambda: all(each.runs and each.process and not each.process._store.health.poisoned for each in nodes))
+    scheduler.run(0.001)  # one that starts in this instant has not read its machine's clock yet
     for machine in nodes:
         machine.clock.offset_s = 0
 
