@@ -38,16 +38,18 @@ def test_a_cluster_outlives_the_job_that_has_replaced_its_launcher(tmp_path):
             world.path("box", f"/etc/systemd/system/{name}.service").write_text(unit)
             run(f"systemctl daemon-reload && systemctl start {name}", code)
 
-        def replace_launcher(code=0):
-            in_unit("deploy", "shardkv cluster restart launcher", code=code)
-            assert json.loads(run("shardkv cluster status --json"))["launcher_pid"]
+        def replace_launcher():
+            in_unit("deploy", "shardkv cluster restart launcher")
+            assert json.loads(run("shardkv cluster status --json 2>/dev/null"))["launcher_pid"]
 
         in_unit("boot", up, "RemainAfterExit=yes\nGuessMainPID=no")
         replace_launcher()
         run(lose_launcher)
         replace_launcher()
         run(f"shardkv cluster down && {up} && {lose_launcher}")  # its control group is outside of the machine now
-        replace_launcher(code=1)
+        in_unit("deploy", "shardkv cluster restart launcher", code=1)
+        assert "launcher is not running" in run("shardkv cluster status", code=3)
+        run("shardkv put still serving")
         until(lambda: "would belong to deploy.service" in run("journalctl -u deploy"))
 
 
