@@ -34,7 +34,7 @@ unpack_guest() ( # the kernel and the shell of tests/worlds/guest.py, which this
     kernel=$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image/ { print $2 }')
     mkdir -p "$guest_prefix" && cd "$guest_prefix" && apt-get download -qq "$kernel" busybox-static &&
         dpkg -x busybox-static*.deb . && dpkg --fsys-tarfile linux-image*.deb |
-        tar -x --wildcards './boot/vmlinuz*' '*/fs/*' '*/virtio*' '*/net/9p/*' '*/crc*' && rm ./*.deb
+        tar -x --wildcards './boot/vmlinuz*' '*/fs/*' '*/virtio*' '*/net/9p/*' '*/crc*' '*_diag*' && rm ./*.deb
 )
 
 # Each line names a program, and the package that has it.

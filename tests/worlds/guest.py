@@ -15,6 +15,7 @@ import pytest
 CHECKOUT = Path(__file__).parents[2]
 PACKAGES = Path(sys.prefix, "servers", "guest")
 MODULES = "virtio*", "9p*", "netfs", "fscache", "ext4", "jbd2", "mbcache", "crc16", "crc32c_generic"
+MODULES += "inet_diag", "tcp_diag"  # without them, no connection has a known account
 INIT = """#!/busybox sh
 /busybox mount -t proc none /proc; /busybox mount -t sysfs none /sys; /busybox mount -t devtmpfs none /dev
 for pass in 1 2 3 4; do for module in /modules/*; do /busybox insmod $module 2>/dev/null; done; done  # some need others
