@@ -47,12 +47,14 @@ def peer_account(connection: Any) -> int | None:
 def account_at(local: Any, remote: Any) -> int | None:
     """Return the user id of the TCP socket with these ends, or None."""
     with suppress(OSError):
-        return _from_kernel(local, remote) if sys.platform == "linux" else from_processes(local, remote)
+        return _look_up(local, remote)
     return None
 
 
-def _from_kernel(local: Any, remote: Any) -> int | None:
-    """Look up one socket by its two ends. That costs the same with any number of connections."""
+def _look_up(local: Any, remote: Any) -> int | None:
+    """Linux finds one socket by its two ends. That costs the same with any number of connections."""
+    if sys.platform != "linux":
+        return from_processes(local, remote)
     hosts = [_host_of(local), _host_of(remote)]
     family = socket.AF_INET6 if ":" in hosts[0] else socket.AF_INET
     query = _QUERY.pack(
