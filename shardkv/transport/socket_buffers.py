@@ -57,7 +57,7 @@ class SocketBuffers:
         sock = connection.socket if self._unsent_bytes < SHARE_BYTES_MAX else None
         if sock is None:
             return
-        with suppress(OSError):  # it is closed, or the system lacks an option
+        with suppress(OSError, ValueError):  # it is closed, or the system lacks an option
             is_tcp = sock.family in (socket.AF_INET, socket.AF_INET6)
             # The kernel doubles these two sizes.
             if self._unsent_bytes < RECEIVED_BYTES_MIN and not is_tcp:

@@ -1,15 +1,21 @@
-"""A request may turn out to be slow after its client has left. The log then asks who that was."""
+"""uvloop raises ValueError for a closed socket. A server may still use one after its client has left."""
 
 import asyncio
+from types import SimpleNamespace
 
+import pytest
 import uvloop
 
 from shardkv.transport.server import Server
+from shardkv.transport.socket_buffers import SocketBuffers
 from tests.worlds.echo_server import HELLO, SERVER, Echo, frame
 from tests.worlds.waiting import async_until
 
 
-def test_a_client_without_a_name_has_a_label_after_its_unix_socket_has_closed(tmp_path):
+@pytest.fixture
+def left(tmp_path):
+    """The connection of a client without a name that has left a Unix socket, and that socket."""
+
     async def leave():
         server = Server(Echo(), me=lambda: SERVER)
         await server.listen_on_socket(str(tmp_path / "s"))
@@ -17,10 +23,21 @@ def test_a_client_without_a_name_has_a_label_after_its_unix_socket_has_closed(tm
         writer.write(frame(HELLO))
         await reader.read(1)
         (connection,) = server.connections
-        assert connection.socket is not None  # uvloop keeps this object, and marks it as closed
+        found = SimpleNamespace(connection=connection, socket=connection.socket)
         writer.close()
         await async_until(lambda: connection.closed)
         await server.drain(grace_s=0)
-        return connection.client
+        return found
 
-    assert uvloop.run(leave()).address == "local"
+    return uvloop.run(leave())
+
+
+def test_the_client_still_has_a_label(left):
+    assert left.connection.client.address == "local"
+
+
+def test_its_buffers_need_no_limit(left):
+    buffers = SocketBuffers()
+    buffers._unsent_bytes = 1
+    buffers.limit(left)
+    assert left.socket.fileno() == -1
