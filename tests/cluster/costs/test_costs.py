@@ -6,6 +6,7 @@ from functools import cache
 import pytest
 
 from shardkv.base import no_wait
+from shardkv.client.aio import windows
 from tests.cluster.costs.meter import CACHE, DISK, FULL_CACHE, PLACES, Setup, Site, metered_cluster
 from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARED_READS, WRITES
 from tests.worlds.metered_server import ACCELERATORS
@@ -63,7 +64,8 @@ def site_of(tmp_path_factory):
             site.load()
             yield site
 
-    with ExitStack() as clusters:
+    with ExitStack() as clusters, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(windows, "IDLE_S", 600)  # a window opens over several tries, however far apart they are
         yield loaded
 
 
@@ -78,7 +80,8 @@ def excess(site, name, tries=TRIES_MAX):
         exceeded = {column: shown[column] for column in exceeded if cost[column] > bounds[column]}
         if not exceeded:
             break
-        until(lambda: not site.cost(lambda _: None)["bytes"], timeout_s=60, what="the end of the compactions")
+        if "bytes" in exceeded:
+            until(lambda: not site.cost(lambda _: None)["bytes"], timeout_s=60, what="the end of the compactions")
     print(f"{site.setup}; {site.place}; {name}: {shown}", {op: cost[op] for op in cost if op.isupper()})
     return exceeded
 

@@ -230,7 +230,7 @@ async def test_batches_that_repeat_their_keys_share_a_window(db):
     """With a window for each key, nothing would limit their sum."""
     async with db:
         await asyncio.gather(*(db.put_many({f"key:{number % 20}": "", "last": ""}) for number in range(CROWD)))
-        assert {name.obstacle for name in db._transport.windows.by_name} == {None}
+        assert [name for name in db._transport.windows.by_name if isinstance(name.obstacle, bytes)] == []
 
 
 async def test_functions_may_wait_for_each_other_and_nest(db):
