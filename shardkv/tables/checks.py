@@ -3,9 +3,10 @@
 Errors about a stored record name its key, and quote none of its other values: they end up in logs and replies.
 """
 
+from contextlib import suppress
 from typing import Any, NamedTuple
 
-from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, ShardKVError, TableMismatch
+from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, ShardKVError, TableMismatch, UniqueViolation
 from shardkv.tables.definition import IndexDefinition, KeyField, TableDefinition, parse_document
 from shardkv.tables.history import KnownField
 from shardkv.tables.reports import ProblemKind
@@ -143,3 +144,18 @@ def require_indexed_fields(
                     detail={"table": table.name, "index": name, "key": table.keys.prefix + record_id},
                     hint=f"Write it with a record type that has that field, or call drop_index({name!r}).",
                 )
+
+
+def shown_key(table: TableSchema[Any], record_id: bytes) -> str:
+    """Return the key of a record for a message."""
+    with suppress(InvalidArgument):
+        return f"{table.decode_key(record_id)!r:.200}"
+    return f"{record_id!r:.200}"
+
+
+def unique_violation(table: TableSchema[Any], index: str, record_id: bytes, holder: bytes) -> UniqueViolation:
+    return UniqueViolation(
+        f"The records {shown_key(table, record_id)} and {shown_key(table, holder)} of the table {table.name} cannot "
+        f"have the same values in the unique index {index}.",
+        detail={"table": table.name, "index": index, "key": table.keys.prefix + holder},
+    )

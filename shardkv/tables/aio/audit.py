@@ -11,8 +11,8 @@ from typing import Any
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.aio.definitions import read_copy, stored_copy
 from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
-from shardkv.tables.aio.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
-from shardkv.tables.checks import RecordFault, check_record
+from shardkv.tables.aio.writes import GRACE_S_MAX, entry_ttl, other_holder
+from shardkv.tables.checks import RecordFault, check_record, unique_violation
 from shardkv.tables.definition import IndexDefinition, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableReport
 from shardkv.tables.schema import TableSchema

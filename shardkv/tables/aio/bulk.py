@@ -9,8 +9,9 @@ import msgspec
 from shardkv.base.units import Ttl, to_ttl_ms
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, ShardKVError, TransactionConflict
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.tables.aio.definitions import stored_copy
+from shardkv.tables.aio.definitions import read_copy, stored_copy
 from shardkv.tables.aio.steps import end_of
+from shardkv.tables.aio.unready import AsyncUniqueValues
 from shardkv.tables.aio.writes import NamedFields, RecordPut, plan_put, plan_puts, put_records
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.history import mark_of
@@ -117,10 +118,12 @@ class AsyncTableMigration[Record]:
             done = await self._store.count(start, state.next)
             total = done + await self._store.count(state.next, state.stop)
             progress(TableProgress("records", done, total))
+        values = AsyncUniqueValues(self._store, self._table, await read_copy(self._store, self._table))
         while state is not None:
+            await values.catch_up(state.next)
             keys = [key async for key in self._store.scan(state.next, state.stop, limit=size, keys_only=True)]
             try:
-                state, count = await self._store.transact(self._step, state, keys)
+                state, count = await self._store.transact(self._step, state, keys, values)
             except _TRY_FEWER:
                 if len(keys) <= 1:
                     raise
@@ -149,7 +152,7 @@ class AsyncTableMigration[Record]:
         return state
 
     async def _step(
-        self, tx: AsyncRawTransaction, state: MigrationProgress, keys: list[bytes]
+        self, tx: AsyncRawTransaction, state: MigrationProgress, keys: list[bytes], values: AsyncUniqueValues
     ) -> tuple[MigrationProgress | None, int]:
         """Rewrite the records that follow `state`. Returns the next state as `_start` does, and how many changed."""
         stored = await self._stored(tx)
@@ -164,6 +167,7 @@ class AsyncTableMigration[Record]:
         found = await tx.get_many(self._table.records_among(keys))
         old = {key: data for key, data in found.items() if data is not None}
         puts = [put for key, data in old.items() if (put := self._put_for(key, data)).data != data]
+        await values.require_unique(tx, {put.record_id: put.data for put in puts})
         await put_records(tx, self._table, puts)
         new = await tx.get_many(list(old))
         state = msgspec.structs.replace(state, next=keys[-1] + b"\0")

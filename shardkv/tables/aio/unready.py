@@ -3,6 +3,8 @@
 While writers do not maintain it, nothing would make two puts of one value conflict, so a new value is refused. While it
 is filled, every put that takes a value writes its entry. The records without an entry can then only lose values, so a
 scan outside the transaction finds each holder that the entries miss.
+
+A migration may take new values in both states. Its steps follow each other, so it can keep track of all holders itself.
 """
 
 from collections.abc import Iterable
@@ -10,7 +12,9 @@ from contextlib import suppress
 from typing import Any
 
 from shardkv.errors import InvalidRecord, TableMismatch
-from shardkv.layers.aio import AsyncRawTransaction
+from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
+from shardkv.tables.aio.definitions import DefinitionCopy
+from shardkv.tables.checks import unique_violation
 from shardkv.tables.definition import IndexDefinition, is_exclusive
 from shardkv.tables.schema import TableSchema
 
@@ -60,6 +64,70 @@ async def unfilled_holder(
             if is_other and value in _values_of(table, name, index, holder, await tx.get(key)):
                 return taken[value], holder
     return None
+
+
+class AsyncUniqueValues:
+    """The holders of the values in the unique indexes that are not ready, for one call of `migrate`.
+
+    It compares stored values only. Records that the type reads alike become duplicates once they are stored like that.
+    """
+
+    def __init__(self, store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy) -> None:
+        plan = copy.plan_for(table)
+        self._store = store
+        self._table = table
+        self._indexes = {name: table.index(name) for name in plan.unenforced}
+        self._indexes |= {name: plan.indexes[name] for name in plan.unfilled}
+        self._holders: dict[bytes, list[bytes]] = {}
+        """By value: the ids of the records that have had it."""
+        self._step_start: bytes | None = None
+
+    async def catch_up(self, step_start: bytes) -> None:
+        """Before a step, read the records that any program has migrated since the last one; at first, all records."""
+        start, stop = self._table.keys.records if self._step_start is None else (self._step_start, step_start)
+        self._step_start = step_start
+        if self._indexes and start < stop:
+            async for key, data in self._store.scan(start, stop):
+                if (record_id := self._table.id_in(key)) is not None:
+                    for value in self._values(record_id, data):
+                        holders = self._holders.setdefault(value, [])
+                        if record_id not in holders[-1:]:
+                            holders.append(record_id)
+
+    async def require_unique(self, tx: AsyncRawTransaction, results: dict[bytes, bytes]) -> None:
+        """Raise UniqueViolation if a step would store a new duplicate. `results`: its new JSON, by record id."""
+        if not self._indexes:
+            return
+        prefix = self._table.keys.prefix
+        stored = await tx.get_many([prefix + record_id for record_id in results])
+        taken: dict[bytes, bytes] = {}
+        for record_id, data in results.items():
+            had = self._values(record_id, stored[prefix + record_id])
+            for value, name in self._values(record_id, data).items():
+                if value in had:
+                    continue
+                if holder := taken.get(value) or await self._holder(tx, value, results):
+                    error = unique_violation(self._table, name, record_id, holder)
+                    error.hint = "Change one of them, or what the migration stores, and call migrate again."
+                    raise error
+                taken[value] = record_id
+
+    async def _holder(self, tx: AsyncRawTransaction, value: bytes, results: dict[bytes, bytes]) -> bytes | None:
+        """Return the id of a record that has a value both before and after a step."""
+        for holder in self._holders.get(value, ()):
+            data = await tx.get(self._table.keys.prefix + holder)
+            if all(value in self._values(holder, each) for each in (data, results.get(holder, data))):
+                return holder
+        return None
+
+    def _values(self, record_id: bytes, data: bytes | None) -> dict[bytes, str]:
+        """Return the positions of a record's unique values, each with the name of its index."""
+        return {
+            position: name
+            for name, index in self._indexes.items()
+            for position in self._table.keys.positions_if_any(name, index, record_id, data)
+            if is_exclusive(index, position)
+        }
 
 
 def _taken_values(

@@ -8,8 +8,8 @@ from typing import Any
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.definitions import read_copy, stored_copy
 from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
-from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder, unique_violation
-from shardkv.tables.checks import RecordFault, check_record
+from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder
+from shardkv.tables.checks import RecordFault, check_record, unique_violation
 from shardkv.tables.definition import IndexDefinition, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableReport
 from shardkv.tables.schema import TableSchema

@@ -9,8 +9,9 @@ import msgspec
 from shardkv.base.units import Ttl, to_ttl_ms
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, ShardKVError, TransactionConflict
 from shardkv.layers.blocking import RawStore, RawTransaction
-from shardkv.tables.blocking.definitions import stored_copy
+from shardkv.tables.blocking.definitions import read_copy, stored_copy
 from shardkv.tables.blocking.steps import end_of
+from shardkv.tables.blocking.unready import AsyncUniqueValues
 from shardkv.tables.blocking.writes import NamedFields, RecordPut, plan_put, plan_puts, put_records
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.history import mark_of
@@ -115,10 +116,12 @@ class TableMigration[Record]:
             done = self._store.count(start, state.next)
             total = done + self._store.count(state.next, state.stop)
             progress(TableProgress("records", done, total))
+        values = AsyncUniqueValues(self._store, self._table, read_copy(self._store, self._table))
         while state is not None:
+            values.catch_up(state.next)
             keys = list(self._store.scan(state.next, state.stop, limit=size, keys_only=True))
             try:
-                state, count = self._store.transact(self._step, state, keys)
+                state, count = self._store.transact(self._step, state, keys, values)
             except _TRY_FEWER:
                 if len(keys) <= 1:
                     raise
@@ -147,7 +150,7 @@ class TableMigration[Record]:
         return state
 
     def _step(
-        self, tx: RawTransaction, state: MigrationProgress, keys: list[bytes]
+        self, tx: RawTransaction, state: MigrationProgress, keys: list[bytes], values: AsyncUniqueValues
     ) -> tuple[MigrationProgress | None, int]:
         """Rewrite the records that follow `state`. Returns the next state as `_start` does, and how many changed."""
         stored = self._stored(tx)
@@ -162,6 +165,7 @@ class TableMigration[Record]:
         found = tx.get_many(self._table.records_among(keys))
         old = {key: data for key, data in found.items() if data is not None}
         puts = [put for key, data in old.items() if (put := self._put_for(key, data)).data != data]
+        values.require_unique(tx, {put.record_id: put.data for put in puts})
         put_records(tx, self._table, puts)
         new = tx.get_many(list(old))
         state = msgspec.structs.replace(state, next=keys[-1] + b"\0")

@@ -5,8 +5,9 @@ from dataclasses import dataclass, replace
 import pytest
 
 from shardkv import Client, ConditionFailed, Table, TableMismatch, UniqueViolation
+from shardkv.tables.aio import bulk as async_bulk
 from shardkv.tables.aio import steps as async_steps
-from shardkv.tables.blocking import steps
+from shardkv.tables.blocking import bulk, steps
 from shardkv.tables.definition import parse_definition
 from shardkv.tables.untyped import UntypedTable
 from tests.shardkv.tables.shop import KEY, ORDERS, Order
@@ -101,6 +102,55 @@ def test_a_duplicate_that_stops_the_fill_can_get_another_value(engine, orders, n
     engine.transact(hand_over)
     orders.add_index("invoice")
     assert [order.number for order in orders.index("invoice").scan(start="e")] == [9 - number, 6, number, 7]
+
+
+@pytest.mark.parametrize("is_filling", [False, True])
+@pytest.mark.parametrize(
+    "invoices",
+    [{0: "g"}, {7: "a"}, {0: "b"}, {1: "a"}, {0: "x", 1: "x"}, {0: "x", 7: "x"}, {4: "x", 7: "e"}],
+    ids=str,
+)
+def test_a_migration_stores_no_duplicate(orders, monkeypatch, is_filling, invoices):
+    monkeypatch.setattr(bulk, "MIGRATE_RECORDS", 2)
+    monkeypatch.setattr(async_bulk, "MIGRATE_RECORDS", 2)
+    if is_filling:
+        start_filling(orders)
+    for _ in range(2):  # the second call resumes
+        with pytest.raises(UniqueViolation, match=rf"\('ann', {max(invoices)}\) and .* call migrate again"):
+            orders.migrate(lambda order: replace(order, invoice=invoices.get(order.number, order.invoice)))
+    assert orders.get("ann", max(invoices)).invoice == "abcdeefg"[max(invoices)]
+
+
+def test_a_migration_takes_the_values_that_it_has_freed(orders, monkeypatch):
+    monkeypatch.setattr(bulk, "MIGRATE_RECORDS", 2)
+    orders.migrate(lambda order: replace(order, invoice="baxcyedz"[order.number]))
+    orders.add_index("invoice")
+    assert "".join(order.invoice for order in orders.scan()) == "baxcyedz"
+
+
+@pytest.mark.blocking_only
+def test_a_migration_sees_the_steps_of_another_program(orders, monkeypatch):
+    def change(order):
+        return replace(order, invoice="x") if order.number in (2, 7) else order
+
+    def interrupt(step):
+        if step.done == 4:
+            raise ZeroDivisionError
+
+    def let_another_make_a_step(step):
+        if step.done == 2:
+            with pytest.raises(ZeroDivisionError):
+                orders.migrate(change, name="x", progress=interrupt)
+
+    monkeypatch.setattr(bulk, "MIGRATE_RECORDS", 2)
+    with pytest.raises(UniqueViolation):
+        orders.migrate(change, name="x", progress=let_another_make_a_step)
+
+
+def test_a_migration_does_not_store_values_that_a_validator_has_made_equal(engine):
+    open_table(engine, User).put_many([User(id=1, email="Ann@x"), User(id=2, email="ANN@x")])
+    with pytest.raises(UniqueViolation):
+        open_table(engine, Validated, **UNIQUE).migrate()
 
 
 def test_a_value_that_the_type_reads_is_not_new(engine):
