@@ -21,7 +21,7 @@ from shardkv import Admin, Client
 from tests.bench.figures import Effort, spread, table
 from tests.bench.replica_worlds import TIMEOUT_S, scratch
 from tests.worlds.ports import free_port
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.replicated_hosts import busiest_node
 
 SIGNALS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
@@ -70,7 +70,7 @@ def failover_s(number, rows, side):
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.bench.failover_releases", description=__doc__)
-    parser.add_argument("--release", default=ELEVENTH, help="the commit of the release (default: that of 0.10.0)")
+    parser.add_argument("--release", default=LAST, help="the commit of the release (default: the last one)")
     parser.add_argument("--shards", type=int, default=32, help="of each cluster (default: 32)")
     parser.add_argument("--rounds", type=int, default=5, help="failovers of each kind (default: 5)")
     options = parser.parse_args()

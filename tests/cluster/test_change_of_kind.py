@@ -14,7 +14,7 @@ from shardkv import Admin, AuthError, CursorExpired, Table
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.documents import ROOT, blocks
 from tests.worlds.forked import start_module
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.waiting import until
 
 GUIDE = (ROOT / "docs" / "ordered-data.md").read_text(encoding="utf-8")
@@ -117,7 +117,7 @@ def test_rights_watches_redis_a_standby_and_connected_clients_of_the_last_releas
         now_ms = time.time() * 1000
         until(lambda: time.sleep(0.2) or (west_admin.status().site.taken_ms or 0) > now_ms, timeout_s=120)
 
-    python, location = release(ELEVENTH).python, str(tmp_path / "changes")
+    python, location = release(LAST).python, str(tmp_path / "changes")
     with ExitStack() as stack:
         for name in "east", "west":
             (tmp_path / name).mkdir()

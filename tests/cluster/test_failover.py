@@ -15,7 +15,7 @@ from tests.worlds.fragile_node import lose_unsynced
 from tests.worlds.hot_keys import linearizable
 from tests.worlds.nemesis import Nemesis
 from tests.worlds.proxy import Way
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.replicated_hosts import READY_TIMEOUT_S, busiest_node, is_out_of_sync
 from tests.worlds.rivals import rivals
 from tests.worlds.waiting import until
@@ -97,7 +97,7 @@ def test_a_killed_primary_is_replaced_and_returns_without_a_snapshot(cluster):
 @pytest.mark.long
 def test_clients_of_the_last_release_see_no_error(cluster):
     world, admin = cluster
-    with rivals(world.addresses, release(ELEVENTH).python) as wait_for_round:
+    with rivals(world.addresses, release(LAST).python) as wait_for_round:
         for fault in (killed, frozen, killed, frozen):
             fail_over(world, admin, fault, busiest_node(admin), wait_for_round)
     assert "snapshot_installed" not in output_of(world)

@@ -1,4 +1,4 @@
-"""Upgrades of machines: from the last release on an older Python under load, and from an older one."""
+"""Upgrades of machines: from the last release under load, and from an older one."""
 
 import json
 import re
@@ -11,8 +11,8 @@ import pytest
 from tests.deployment.founding import owner, provide
 from tests.releases.running_load import finish, running_load
 from tests.worlds.machines import machines_world
-from tests.worlds.older_python import SWITCH, build_wheels, installation_script, older_python
-from tests.worlds.releases import ELEVENTH, TENTH, release
+from tests.worlds.older_python import BUILD, EXTRAS, SOURCE, run_script
+from tests.worlds.releases import LAST, TENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
@@ -50,16 +50,18 @@ def test_older_machines_need_a_full_stop_and_are_told_so(tmp_path):
 def test_no_call_fails(tmp_path):
     built = tmp_path / "built"
     built.mkdir()
-    build_wheels(built)
-    old_client = release(ELEVENTH).python
+    run_script(BUILD.replace("SOURCE", SOURCE), built)
+    run_script(f"builder/bin/pip wheel -f wheels -w old-wheels '{release(LAST).source}{EXTRAS}'", built)
+    old_client = release(LAST).python
     with machines_world(tmp_path, HOSTS) as world:
-        world.more_shared += [built, older_python().parents[1]]
+        world.more_shared += [built]
         addresses = [world.net.addresses[host] for host in HOSTS]
 
         def run(host, script, code=0):
             return world.run(host, f"cd {built} && PATH={sys.base_prefix}/bin:$PATH && set -e\n{script}", code).stdout
 
-        set_up(world, f"(cd {built} && {installation_script('/opt/shardkv')}) && {SHARDKV}")
+        install = f"python -m venv /opt/shardkv && /opt/shardkv/bin/pip install --no-index {built}/old-wheels/*.whl"
+        set_up(world, f"{install} && {SHARDKV}")
         user = f". /etc/shardkv/admin.env && {SHARDKV} user"
         token = run("box-1", f"{user} add app 2>/dev/null && {user} grant app write >/dev/null 2>&1")
         ca_file = shutil.copy(world.path("box-1", "/etc/shardkv/ca.pem"), tmp_path)
@@ -68,19 +70,14 @@ def test_no_call_fails(tmp_path):
         with running_load(old_client, ",".join(f"{address}:7400" for address in addresses), login, "0.1") as load:
             for host in HOSTS:
                 before = run(host, PIDS)
-                if host == "box-1":
-                    assert "requires a different Python" in run(host, f"PIP_NO_DEPS=1 {UPGRADE}", code=3)
-                    run(host, f"printf '[router]\\nwire_v1 = true\\n' >>{CONFIG}")
-                run(host, SWITCH)
-                if host == "box-1":
-                    for command in f"{SHARDKV} host restart", UPGRADE:
-                        assert "no key 'wire_v1'" in run(host, command, code=2)
-                    run(host, f"sed -i /wire_v1/d {CONFIG}")
+                # Until a release changes the version, pip would keep the installed one.
+                assert "has restarted" in run(host, f"PIP_FORCE_REINSTALL=1 PIP_NO_DEPS=1 {UPGRADE} --timeout 60")
+                assert not {*run(host, PIDS).split()} & {*before.split()}
+                before = run(host, PIDS)
+                run(host, f"printf '[router]\\nwire_v1 = true\\n' >>{CONFIG}")
+                assert "no key 'wire_v1'" in run(host, f"{SHARDKV} host restart", code=2)
+                run(host, f"sed -i /wire_v1/d {CONFIG}")
                 assert run(host, PIDS) == before
-                command = UPGRADE if host == "box-3" else f"{SHARDKV} host restart"
-                assert "has restarted" in run(host, f"{command} --timeout 60")
-                for pid in run(host, PIDS).split():
-                    assert run(host, f"readlink /proc/{pid}/exe").endswith("/python3.15\n")
             print(finish(load))
 
         other = "/opt/other/shardkv"  # an override that starts another release

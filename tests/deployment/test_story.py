@@ -58,7 +58,7 @@ def on_desk(directory, url, name, script):
 
 
 def test_from_one_machine_to_many(tmp_path):
-    old_python = releases.release(releases.ELEVENTH).python
+    old_python = releases.release(releases.LAST).python
     with machines_world(tmp_path, [f"box-{number}" for number in range(1, 6)]) as world, ExitStack() as stack:
         a, b, c, d, e, _ = world.net.addresses.values()
         developer.boot(world)

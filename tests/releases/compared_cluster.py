@@ -16,11 +16,11 @@ from shardkv.servers.web.collector import CACHE_S
 from tests.releases import compared_programs
 from tests.releases.launched_cluster import LaunchedCluster, scrape
 from tests.worlds.ports import free_port
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, LAST_VERSION, release
 from tests.worlds.waiting import first_result
 from tests.worlds.web import total
 
-COMPARED = {"0.10.0": f"{ELEVENTH}~0"}
+COMPARED = {LAST_VERSION: f"{LAST}~0"}
 """Other names of these commits, so that compiled modules do not appear in the installation of other tests."""
 METRICS = {"commits": "transaction_commits_total", "groups": "commit_groups_total", "copies": "replica_snapshots_total"}
 
@@ -126,7 +126,7 @@ class ComparedCluster(LaunchedCluster):
 def compared_cluster(directory, version=None, *, nodes, config):
     """`version`: a key of COMPARED. Default: today's code."""
     directory.mkdir()
-    cluster = ComparedCluster(COMPARED[version] if version else ELEVENTH, directory)
+    cluster = ComparedCluster(COMPARED[version] if version else LAST, directory)
     if version:
         compile_release(COMPARED[version])
     else:

@@ -5,7 +5,7 @@ import subprocess
 
 from shardkv.wire.messages import Hello
 from tests.worlds.changes import SMALL, Meta
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.wired_cluster import WiredCluster
 
 CONFIG = SMALL + "[router]\npark_ms = 30000\n"
@@ -19,7 +19,7 @@ def accept_older_servers(monkeypatch):
 class MixedCluster(WiredCluster):
     """Each process runs the last release until it is upgraded."""
 
-    commit, upgraded = ELEVENTH, frozenset()
+    commit, upgraded = LAST, frozenset()
 
     def restart(self, name, **environment):
         if name in self.upgraded:

@@ -1,4 +1,4 @@
-"""The backups of earlier releases, and backups while some nodes still run 0.10.0."""
+"""The backups of earlier releases, and backups while some nodes still run the last release."""
 
 from contextlib import closing
 
@@ -9,7 +9,7 @@ from tests.releases.launched_cluster import old_cluster
 from tests.releases.mixed_cluster import MixedCluster, accept_older_servers
 from tests.shardkv.backup.world import cluster, contents, fill
 from tests.worlds.following import following
-from tests.worlds.releases import EIGHTH, ELEVENTH, FIFTH, FOURTH, NINTH, SIXTH, THIRD, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, LAST, NINTH, SIXTH, THIRD, release
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -70,6 +70,6 @@ def test_backups_work_beside_old_nodes_and_the_old_release_restores_them(tmp_pat
                 moment()
 
             world.admin.restore_backup(location, at="latest", keyspace="data", as_name="by-new")
-            release(ELEVENTH).run(OLD_RESTORE, world.addresses[0], str(location))
+            release(LAST).run(OLD_RESTORE, world.addresses[0], str(location))
             rows = contents(world, "data")
             assert contents(world, "by-new") == contents(world, "by-old") == rows

@@ -1,4 +1,4 @@
-"""The `backup follow` of 0.10.0 and that of today continue each other's changes."""
+"""The `backup follow` of the last release and that of today continue each other's changes."""
 
 import json
 import subprocess
@@ -13,20 +13,20 @@ from shardkv.backup.times import format_time
 from tests.releases.mixed_cluster import MixedCluster
 from tests.shardkv.backup.world import contents
 from tests.worlds.following import following, restored
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 
 def old_tool(location, command, *options):
-    arguments = [release(ELEVENTH).shardkv, "backup", command, location, *options]
+    arguments = [release(LAST).shardkv, "backup", command, location, *options]
     return subprocess.run(arguments, cwd=location.parent, capture_output=True, text=True, timeout=120, check=False)
 
 
 def old_moment(world, location):
     """Run the old `follow` up to its first moment, and return that."""
     command = [
-        release(ELEVENTH).shardkv,
+        release(LAST).shardkv,
         "backup",
         "follow",
         location,

@@ -1,4 +1,4 @@
-"""The steps of docs/upgrading.md for an upgrade of 0.10.0 that fails halfway."""
+"""The steps of docs/upgrading.md for an upgrade of the last release that fails halfway."""
 
 import os
 import signal
@@ -10,7 +10,7 @@ from shardkv.launcher.readiness import release_at
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.state import ClusterPaths
 from tests.releases.launched_cluster import old_cluster
-from tests.worlds.releases import ELEVENTH
+from tests.worlds.releases import LAST
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -20,7 +20,7 @@ ROWS = {b"%03d" % number: b"value" for number in range(200)}
 
 def test_a_restart_that_fails_halfway_leaves_the_rest_serving_and_can_be_repeated(tmp_path):
     with (
-        old_cluster(ELEVENTH, tmp_path, "--nodes 3 --replicas 3") as cluster,
+        old_cluster(LAST, tmp_path, "--nodes 3 --replicas 3") as cluster,
         Client(cluster.address, timeout=60) as db,
     ):
         db.put_many(ROWS)

@@ -1,4 +1,4 @@
-"""The filters of tables: those that 0.6.0 has stored, and today's in the hands of 0.10.0."""
+"""The filters of tables: those that 0.6.0 has stored, and today's in the hands of the last release."""
 
 import subprocess
 from contextlib import closing, suppress
@@ -14,7 +14,7 @@ from shardkv_node.engine.tables.walk import TableWalk
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.verify import verify_store
 from tests.releases.mixed_cluster import MixedCluster, accept_older_servers
-from tests.worlds.releases import ELEVENTH, SEVENTH, release
+from tests.worlds.releases import LAST, SEVENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -56,7 +56,7 @@ def index_of(path):
 
 
 def test_the_last_release_finds_every_row_of_a_new_table(tmp_path):
-    table, old = new_table(tmp_path), release(ELEVENTH)
+    table, old = new_table(tmp_path), release(LAST)
     old.run(CHECK_AS_A_RESTORE_DOES, table.path, msgspec.json.encode(table.meta).decode())
     subprocess.run([old.shardkv, "store", "verify", "."], cwd=tmp_path, check=True)
     old.run(READ_AND_MERGE, str(tmp_path))

@@ -1,4 +1,4 @@
-"""A secured, replicated cluster in which some processes still run 0.10.0."""
+"""A secured, replicated cluster in which some processes still run the last release."""
 
 import os
 import signal
@@ -9,7 +9,7 @@ import pytest
 from shardkv import Admin, Client, __version__
 from tests.releases.compared_programs import evict_tables
 from tests.releases.launched_cluster import old_cluster
-from tests.worlds.releases import ELEVENTH
+from tests.worlds.releases import LAST, LAST_VERSION
 from tests.worlds.replicated import finish
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -42,7 +42,7 @@ def restart(cluster, *names):
 def test_old_processes_serve_what_new_ones_have_written(tmp_path):
     pytest.importorskip("pyarrow")
     config = '[engine]\nblock_cache_bytes = "64K"\n'
-    with old_cluster(ELEVENTH, tmp_path, "--nodes 4 --replicas 3 --secure", config=config) as cluster:
+    with old_cluster(LAST, tmp_path, "--nodes 4 --replicas 3 --secure", config=config) as cluster:
         login = cluster.add_user("admin")
         url = f"shardkvs://app:{quote(login['password'], safe='')}@{cluster.address}/default?ca_file={login['ca_file']}"
         with Admin(url, timeout=120) as admin, Client(url, timeout=60) as db:
@@ -71,10 +71,10 @@ def test_old_processes_serve_what_new_ones_have_written(tmp_path):
                 admin.wait_ready()
             cluster.run("cluster verify")
             cluster.run("backup create backups")
-            assert cluster.versions() == {"0.10.0", __version__}
+            assert cluster.versions() == {LAST_VERSION, __version__}
 
     (tmp_path / "other").mkdir()
-    with old_cluster(ELEVENTH, tmp_path / "other") as other:
+    with old_cluster(LAST, tmp_path / "other") as other:
         other.run("backup verify ../backups")
         for keyspace in ("default", "loaded"):
             other.run(f"backup restore ../backups --keyspace {keyspace} --as {keyspace}-copy --replicas 1")

@@ -1,9 +1,9 @@
-"""Locks beside clients of 0.10.0."""
+"""Locks beside clients of the last release."""
 
 import pytest
 
 from shardkv import Admin, LockHeld
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -24,12 +24,12 @@ with Client(sys.argv[1], keyspace=sys.argv[2], timeout=60) as db:
 """
 
 
-def test_a_cache_keeps_the_locks_of_0_10_0_which_exclude_new_ones(shared_cluster):
+def test_a_cache_keeps_the_locks_of_the_last_release_which_exclude_new_ones(shared_cluster):
     name = shared_cluster.new_keyspace(shards=1)
     with Admin(shared_cluster.address) as admin, shared_cluster.client(keyspace=name, timeout=60) as db:
         admin.set_size(name, 20_000, cache=True)
         with db.lock("new", ttl=1.5):
-            release(ELEVENTH).run(OLD_HOLDER, shared_cluster.address, name)
+            release(LAST).run(OLD_HOLDER, shared_cluster.address, name)
             for turn in range(20):
                 db.put_many({f"page:{turn}:{number}": bytes(500) for number in range(10)})
             until(lambda: not db.count(prefix="page:0:"))

@@ -7,7 +7,7 @@ from importlib import import_module
 import msgspec
 import pytest
 
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 
 pytestmark = pytest.mark.long
 
@@ -41,7 +41,7 @@ def todays_structs():
 
 
 def test_a_field_that_may_be_null_stays_so():
-    fields = json.loads(release(ELEVENTH).run(OPTIONAL_FIELDS))
+    fields = json.loads(release(LAST).run(OPTIONAL_FIELDS))
     assert len(fields) > 100
     structs, refusing = todays_structs(), set()
     assert sum(name in structs for _, name, _ in fields) > 0.9 * len(fields)

@@ -1,4 +1,4 @@
-"""A site of 0.10.0 beside one of today."""
+"""A site of the last release beside one of today."""
 
 import subprocess
 from contextlib import ExitStack, closing, contextmanager

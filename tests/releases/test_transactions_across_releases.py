@@ -1,4 +1,4 @@
-"""Transactions of old and new clients on the same keys, while 0.10.0 is upgraded one process at a time."""
+"""Transactions of old and new clients on the same keys, while the last release is upgraded one process at a time."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -74,7 +74,7 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
                     stdout=subprocess.PIPE,
                     text=True,
                 )
-                for name, python in {"old": release(ELEVENTH).python, "new": sys.executable}.items()
+                for name, python in {"old": release(LAST).python, "new": sys.executable}.items()
             }
 
             def have_advanced(before):

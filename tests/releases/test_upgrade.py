@@ -14,7 +14,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.writes.dedupe import DedupeRecord
 from tests.node.engine.table_builders import DEFAULT_OPTIONS, open_table, read_all, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
-from tests.worlds.releases import ELEVENTH, FOURTH, TENTH, release
+from tests.worlds.releases import ELEVENTH, FOURTH, LAST, LAST_VERSION, TENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -22,8 +22,8 @@ CALLS = """
 import asyncio, sys
 from shardkv import Admin, AsyncClient, Client, ConditionFailed, __version__
 
-assert __version__ == "0.10.0"
-address, keyspace = sys.argv[1:]
+version, address, keyspace = sys.argv[1:]
+assert __version__ == version
 rows = {b"k%03d" % number: b"v" for number in range(200)}
 
 async def calls(direct):
@@ -104,7 +104,8 @@ LATE_IMPORTS = {
 
 @pytest.mark.parametrize("partition", ["hash", "range"])
 def test_clients_of_the_last_release_work(shared_cluster, partition):
-    assert release(ELEVENTH).run(CALLS, shared_cluster.address, shared_cluster.new_keyspace(partition)) == "passed\n"
+    keyspace = shared_cluster.new_keyspace(partition)
+    assert release(LAST).run(CALLS, LAST_VERSION, shared_cluster.address, keyspace) == "passed\n"
 
 
 @pytest.mark.parametrize("event", LATE_IMPORTS)
@@ -134,7 +135,7 @@ def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path):
 
     left, right = table("left", b"a" * 16), table("right", b"b" * 16)
     output = {"output_directory": str(tmp_path), "file_number": 1, "options": DEFAULT_OPTIONS, "tablet": 1}
-    installation = UpgradableInstallation.of(ELEVENTH, tmp_path / "venv")
+    installation = UpgradableInstallation.of(LAST, tmp_path / "venv")
     worker = WorkerProcess((installation.python, "-I", "-m", "shardkv_node.engine.compaction.worker"))
     try:
         assert worker.run(CompactionJob(job_id="00000001", runs=left, drop_tombstones=True, **output))
@@ -151,10 +152,11 @@ RESTARTS = ("cluster restart --rolling", "cluster restart node-1", "cluster rest
 
 
 def test_neither_a_second_environment_nor_a_removed_key_stops_a_process(tmp_path):
-    second = UpgradableInstallation.of(ELEVENTH, tmp_path / "second")
+    second = UpgradableInstallation.of(LAST, tmp_path / "second")
     second.upgrade()
-    with old_cluster(ELEVENTH, tmp_path, "--nodes 1", config="[router]\nwire_v1 = true\n") as cluster:
+    with old_cluster(LAST, tmp_path, "--nodes 1") as cluster:
         before = cluster.pids()
+        (tmp_path / "small.toml").write_text("[router]\nwire_v1 = true\n")
         for line in RESTARTS:
             assert "no key 'wire_v1'" in cluster.run(line, code=2, installation=second)
         (tmp_path / "small.toml").write_text("")

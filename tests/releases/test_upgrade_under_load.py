@@ -23,11 +23,10 @@ from tests.releases.launched_cluster import LaunchedCluster, old_cluster, scrape
 from tests.releases.running_load import CELERY_SETTINGS, ended, finish, running_load
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import ELEVENTH, ROOT, release
+from tests.worlds.releases import LAST, LAST_VERSION, ROOT, release
 from tests.worlds.waiting import until
 from tests.worlds.web import total
 
-LAST = "0.10.0"
 MEGABYTES = int(os.environ.get("UPGRADE_MB", "0"))
 SCRIPT = """
 local keys = redis.call('KEYS', 'lua:*')
@@ -78,14 +77,14 @@ def use_old_processes(cluster, admin, login, web_port):
     halves = [shard.id for shard in admin.shards() if shard.id not in before]
     assert admin.wait_job(admin.merge_shards(*halves).id).state == "done"
     cluster.run("cluster compact")
-    assert cluster.versions() == {LAST}
+    assert cluster.versions() == {LAST_VERSION}
 
 
 def use_old_launcher(cluster, admin):
     """It starts nodes of the new release."""
     cluster.run("cluster add-node --no-rebalance")
     os.kill(cluster.record_of("node-2")["pid"], signal.SIGKILL)
-    expected = {"node-1": LAST, "node-2": __version__, "node-3": LAST, "node-4": __version__}
+    expected = {"node-1": LAST_VERSION, "node-2": __version__, "node-3": LAST_VERSION, "node-4": __version__}
     until(lambda: {node.name: node.version for node in admin.nodes()} == expected, timeout_s=60)
     cluster.run("cluster wait")
 
@@ -106,7 +105,7 @@ def running_standby(source, login):
     """Start a standby on the location that the old `follow` began. Yield it, and a client with the source's login."""
     directory = source.directory / "west"
     directory.mkdir()
-    standby = LaunchedCluster(ELEVENTH, directory)
+    standby = LaunchedCluster(LAST, directory)
     standby.installation.upgrade()
     standby.up("--nodes 1 --secure", config="")
     try:
@@ -141,7 +140,7 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path)
     with ExitStack() as stack:
         options = f"--replicas 3 --secure --lua --web-port {web_port}"
         sizes = {"config": ""} if MEGABYTES else {}
-        cluster = stack.enter_context(old_cluster(ELEVENTH, tmp_path, options, **sizes))
+        cluster = stack.enter_context(old_cluster(LAST, tmp_path, options, **sizes))
         login = cluster.add_user("admin")
         db = stack.enter_context(Client(cluster.address, timeout=60, **login))
         admin = stack.enter_context(Admin(cluster.address, timeout=120, **login))
@@ -149,7 +148,7 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path)
         archive = stack.enter_context(Client(cluster.address, keyspace="archive", timeout=120, **login))
         for number in range(MEGABYTES):
             archive.put_many(megabyte(number))
-        load = stack.enter_context(running_load(release(ELEVENTH).python, cluster.address, json.dumps(login), "0.1"))
+        load = stack.enter_context(running_load(release(LAST).python, cluster.address, json.dumps(login), "0.1"))
         holder = stack.enter_context(ended(cluster.start("lock --ttl 40 nightly -- cat")))
         until(lambda: db.exists("nightly"), timeout_s=60)
 
@@ -209,15 +208,15 @@ def test_no_order_job_or_task_is_lost_or_doubled(tmp_path):
     """The workers and the new shop share the installation of the cluster. The old shop has its own."""
     shutil.copy(ROOT / "tests/shardkv/contrib/celery_app.py", tmp_path)
     with ExitStack() as stack:
-        cluster = stack.enter_context(old_cluster(ELEVENTH, tmp_path, "--replicas 3 --secure"))
+        cluster = stack.enter_context(old_cluster(LAST, tmp_path, "--replicas 3 --secure"))
         python = cluster.installation.python
         login = cluster.add_user("admin")
         url = add_shop_user(cluster, login["ca_file"])
         db = stack.enter_context(Client(cluster.address, timeout=60, **login))
         workers = stack.enter_context(closing(CeleryWorld(url, tmp_path, **CELERY_SETTINGS)))
         workers.start("old", app="celery_app", cwd=tmp_path, python=python)
-        old_shop = stack.enter_context(running_load(release(ELEVENTH).python, url, "--shop", "old"))
-        assert cluster.versions() == {LAST}
+        old_shop = stack.enter_context(running_load(release(LAST).python, url, "--shop", "old"))
+        assert cluster.versions() == {LAST_VERSION}
 
         cluster.run("backup create backups")
         cluster.installation.upgrade()
@@ -236,7 +235,7 @@ def test_no_order_job_or_task_is_lost_or_doubled(tmp_path):
         assert workers.shut_down("new").wait(120) == 0
 
         print(reports)
-        assert [report["version"] for report in reports.values()] == [LAST, __version__]
+        assert [report["version"] for report in reports.values()] == [LAST_VERSION, __version__]
         upgrade_load.check_shops(db, reports)
         assert workers.counts() == {}
         for name in ("old", "new"):
@@ -252,7 +251,7 @@ class Site:
         directory.mkdir()
         self.web_port = free_port()
         options = f"--replicas 3 --secure --web-port {self.web_port}"
-        self.cluster = stack.enter_context(old_cluster(ELEVENTH, directory, options))
+        self.cluster = stack.enter_context(old_cluster(LAST, directory, options))
         self.cluster.run("cluster settings read_leases=true")
         self.data = directory / "shardkv-data"
         self._location = directory.with_name(f"from-{directory.name}")
@@ -310,7 +309,7 @@ def wait_for_copy(db, copy):
 @pytest.mark.parametrize("first", ["standby", "source"])
 def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, first):
     """All loads are clients of the earlier release."""
-    python = release(ELEVENTH).python
+    python = release(LAST).python
     with ExitStack() as stack:
         east, west = Site(stack, tmp_path / "east", "west"), Site(stack, tmp_path / "west", "east")
         (tmp_path / "cas.pem").write_text("".join((site.data / "tls/ca.pem").read_text() for site in (east, west)))

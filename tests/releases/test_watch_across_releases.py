@@ -1,4 +1,4 @@
-"""Watches while a cluster of 0.10.0 is upgraded one process at a time."""
+"""Watches while a cluster of the last release is upgraded one process at a time."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -43,7 +43,7 @@ def test_old_and_new_clients_wait_for_longer_than_their_keep_during_an_upgrade(t
         world.start()
         world.upgrade(*(name for name in ("meta", "node-1", "node-2", "router-1") if name not in old_nodes))
         with ThreadPoolExecutor() as pool, world.client(timeout=90) as db, db.watch(prefix="new", keep=10) as watch:
-            old = pool.submit(release(ELEVENTH).run, OLD_WAITER, world.addresses[0])
+            old = pool.submit(release(LAST).run, OLD_WAITER, world.addresses[0])
             assert not watch.poll(QUIET_S)
             assert {group.renews for group in watch._plan._groups} == {not old_nodes}
             db.put("new", "v")
@@ -59,7 +59,7 @@ def test_old_and_new_clients_catch_up_and_share_a_cursor_during_an_upgrade(tmp_p
                 cursor = watch.cursor
             for names in ((), ("meta", "node-1"), ("router-1",), ("node-2",)):
                 world.upgrade(*names)
-                cursor = release(ELEVENTH).run(OLD_CLIENT, world.addresses[0], cursor).strip()
+                cursor = release(LAST).run(OLD_CLIENT, world.addresses[0], cursor).strip()
                 with db.watch(cursor=cursor) as watch:
                     for written in ([], [b"new-%d" % number for number in range(9)], []):
                         seen = [event.key for event in watch.poll(0)]

@@ -32,7 +32,7 @@ from tests.security.peers import Peer, call, http_get
 from tests.worlds.cluster import cluster_world
 from tests.worlds.etcd import etcd_world
 from tests.worlds.ports import free_port
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, release
 from tests.worlds.secure import Pki, SecureCluster, secure_cluster
 from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import Wires
@@ -144,7 +144,7 @@ def test_rolling_restarts_convert_a_cluster(tmp_path):
         with counting(Client(world.addresses, timeout=60, **world.new_user("write"))), world.admin() as admin:
             roll("prefer", users=True)
             admin.grant("anonymous", "read")
-            assert release(ELEVENTH).run(OLD_CLIENT, world.addresses[0]).strip() == "denied"
+            assert release(LAST).run(OLD_CLIENT, world.addresses[0]).strip() == "denied"
             roll("require", users=True)
             world.pki.renew(days=3)
             until(lambda: "meta, node-1, router-1 expires within 3 days" in "".join(admin.status().advice))

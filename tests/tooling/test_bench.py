@@ -13,7 +13,7 @@ from tests.bench.figures import Effort, comparison, cost_comparison, lease_compa
 from tests.bench.interfaces import __main__ as interfaces
 from tests.bench.stores import BenchStore
 from tests.worlds.documents import ROOT
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import LAST, LAST_VERSION, release
 
 
 def sections(page):
@@ -93,10 +93,10 @@ def test_the_time_of_a_server_process_that_ends_during_the_count_is_not_lost(mon
 @pytest.mark.long
 def test_the_interfaces_are_timed_beside_a_peer_and_the_last_release(capsys):
     pytest.importorskip("hiredis")
-    beside = release(ELEVENTH).directory
+    beside = release(LAST).directory
     assert interfaces.main(["redis.scan.d*", "get_many", "--rows=200", "--turns=1", f"--beside={beside}"]) == 0
     head, _, *rows = (line.split(" | ") for line in capsys.readouterr().out.splitlines() if line.startswith("|"))
-    assert head[5] == "0.10.0" and [(row[1], len(row)) for row in rows] == [("Redis", 7)] * 2
+    assert head[5] == LAST_VERSION and [(row[1], len(row)) for row in rows] == [("Redis", 7)] * 2
 
 
 @pytest.mark.long

@@ -40,6 +40,10 @@ TENTH = "23bfe22a"
 """Version 0.9.0, the first with logs."""
 ELEVENTH = "46c5d59d"
 """Version 0.10.0, the last whose loopback ports serve every account."""
+TWELFTH = "d5cac6ac"
+"""Version 0.11.0, the first on Python 3.15."""
+LAST, LAST_VERSION = TWELFTH, "0.11.0"
+"""The last release, which must work beside today's code, and upgrade while it serves."""
 
 
 @dataclass(frozen=True)
