@@ -46,18 +46,24 @@ def require_extras(needed: Iterable[str]) -> None:
 
 
 def install_command(extra: str) -> str:
-    """Return the pip command that adds an extra, with a placeholder for the path if the source is unknown or gone."""
+    """Return the command that adds an extra, with a placeholder for the path if the source is unknown or gone."""
     try:
         arguments = _arguments(distribution("shardkv").read_text("direct_url.json") or "", extra)
     except PackageNotFoundError, OSError, ValueError, KeyError, TypeError:
         arguments = None
-    return shlex.join([_pip(), "install", *(arguments or [f"/path/to/shardkv[{extra}]"])])
+    return shlex.join([*_installer(), *(arguments or [f"/path/to/shardkv[{extra}]"])])
 
 
-def _pip() -> str:
-    """Return the pip of this installation. That of /opt/shardkv, for example, is not on the PATH."""
-    own = os.path.join(os.path.dirname(sys.executable or ""), "pip")
-    return own if os.path.isfile(own) and which("pip") != own else "pip"
+def _installer() -> list[str]:
+    """Return the command that installs into this environment. The pip on the PATH may belong to another one."""
+    own = os.path.join(os.path.dirname(sys.executable), "pip")
+    if os.path.isfile(own):
+        return ["pip" if which("pip") == own else own, "install"]
+    if find_spec("pip"):  # pipx shares one pip between its environments
+        return [sys.executable, "-m", "pip", "install"]
+    if which("uv"):
+        return ["uv", "pip", "install", "--python", sys.executable]
+    return ["pip", "--python", sys.executable, "install"]
 
 
 def _arguments(record: str, extra: str) -> list[str] | None:

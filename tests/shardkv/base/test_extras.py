@@ -47,6 +47,24 @@ def test_the_command_names_a_pip_that_is_not_on_the_path(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("has_module", "programs", "expected"),
+    [
+        (True, "pip uv", "PYTHON -m pip install"),  # pipx
+        (False, "pip uv", "uv pip install --python PYTHON"),  # uv tool install
+        (False, "pip", "pip --python PYTHON install"),
+    ],
+)
+def test_the_command_names_an_environment_without_its_own_pip(tmp_path, monkeypatch, has_module, programs, expected):
+    for program in programs.split():
+        (tmp_path / program).touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "tool/bin/python"))
+    if not has_module:
+        monkeypatch.setitem(sys.modules, "pip", None)
+    assert install_command("web").startswith(expected.replace("PYTHON", sys.executable))
+
+
+@pytest.mark.parametrize(
     ("hidden", "extras", "code"), [("uvicorn cryptography", "web,tls", 2), ("cryptography", "tls", 3)]
 )
 def test_all_missing_extras_are_named_in_one_command(hidden, extras, code, run, monkeypatch, tmp_path):
