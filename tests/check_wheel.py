@@ -1,4 +1,4 @@
-"""Install a wheel outside the checkout, with no compiler on the PATH, and run the tutorial from it.
+"""Install a release's wheels outside the checkout, with no compiler on the PATH, and run the tutorial from them.
 
 Fails unless all compiled modules are in use, and every command prints what docs/getting-started.md shows. It needs
 only the standard library, and a package index for the dependencies.
@@ -72,13 +72,13 @@ def check_tutorial(terminal: Terminal, port: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.check_wheel", description=__doc__)
-    parser.add_argument("wheel", type=Path)
+    parser.add_argument("wheels", type=Path, nargs="+", help="those of shardkv and lz4")
     parser.add_argument("--port", type=int, default=7400, help="the port of the tutorial's cluster; default: 7400")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         shutil.copytree(DOCS / "tutorial", folder, dirs_exist_ok=True)
         terminal = Terminal(Path(folder))
-        terminal.run(f"pip install --only-binary :all: {shlex.quote(str(options.wheel.resolve()))}")
+        terminal.run(f"pip install --only-binary :all: {shlex.join(str(each.resolve()) for each in options.wheels)}")
         check_compiled_modules(terminal)
         check_tutorial(terminal, options.port)
 
