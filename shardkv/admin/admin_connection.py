@@ -8,7 +8,8 @@ import random
 import secrets
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 
@@ -51,6 +52,10 @@ QUICK_ATTEMPTS = 2
 handshake with every process. On a slow machine, no timeout would otherwise be long enough."""
 REPLY_TIME_MIN_S = 0.05
 RETRIED_ERRORS = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
+TIME_LEFT: ContextVar[Callable[[], float] | None] = ContextVar("time_left", default=None)
+"""Set by a command with a limit: a function that returns its remaining seconds, and raises once there are none."""
+LAST_REQUEST_S = 1.0
+"""A request that starts just before that limit still gets this long."""
 
 
 class AdminConnection:
@@ -108,6 +113,8 @@ class AdminConnection:
         Raises the error in the reply, UnavailableError and DeadlineExceeded; with a token, also OutcomeUnknown.
         """
         notice_fork()
+        if (time_left_s := TIME_LEFT.get()) is not None:
+            timeout_s = min(timeout_s, max(round(time_left_s(), 1), LAST_REQUEST_S))
         try:
             payload = msgspec.Raw(msgspec.msgpack.encode(request, enc_hook=encode_number))
         except (TypeError, ValueError, OverflowError) as error:

@@ -2,6 +2,7 @@
 
     main                            `COMMANDS` names the module of each command; the exit codes
     options, admin_options          the options and output formats that commands share
+    wait_limit                      --timeout of the commands that wait for work in the cluster
     key_arguments, completion       keys as arguments, with their escapes; tab completion
     data                            the commands that read and write keys
     admin                           the commands that start, inspect and change a cluster

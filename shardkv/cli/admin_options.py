@@ -4,7 +4,7 @@ Invariant: with --json, stdout contains one JSON object (for `watch`, one per li
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any, Concatenate
 
@@ -28,6 +28,7 @@ from shardkv.cli.options import (
     wants_json,
 )
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
+from shardkv.cli.wait_limit import TimeIsUp, with_wait_limit
 from shardkv.servers.server_command import combined
 lazy from shardkv.admin import Admin, Job, Plan
 lazy from shardkv.client.core.target import Target
@@ -36,6 +37,7 @@ lazy from shardkv.control.state.replica_status import listed
 ADDRESS = "shardkv.address"
 MOVES_SHOWN = 20
 MB = 1_000_000
+REQUEST_TIMEOUT_S = 30.0
 
 
 def parse_rate(value: str | int) -> int:
@@ -66,22 +68,23 @@ job_options = combined(
     ),
     click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch ID`."),
     json_option(),
+    with_wait_limit,
 )
-"""Options of commands that start a job."""
+"""Options of commands that start a job. Put them above `with_admin`."""
 
 
 def with_admin[**P, R](command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
     """Add --router, --data-dir and --timeout. The command gets an Admin as its first argument."""
 
     @router_options
-    @click.option("--timeout", type=SECONDS, default=30.0, help="Request timeout in seconds.")
+    @click.option("--timeout", type=SECONDS, default=REQUEST_TIMEOUT_S, help="Request timeout in seconds.")
     @click.pass_context
     @functools.wraps(command)
     def with_connection(ctx: click.Context, /, *args: Any, **options: Any) -> R:
         address = ctx.meta[ADDRESS] = router_address(ctx, options.pop("router"), options.pop("data_dir"))
         timeout_s = options.pop("timeout")
         if ctx.get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT:
-            timeout_s = address.option("timeout") or timeout_s
+            timeout_s = address.option("timeout") or REQUEST_TIMEOUT_S
         with (
             Admin(address, timeout=timeout_s) as admin,
             message_when_slow(f"Waiting for the cluster at {address} ..."),
@@ -262,13 +265,23 @@ def watch(admin: Admin, job: Job) -> Job:
     cancel_slow_message()
     with JobProgress(_progress_label(job), None) as progress:
         try:
-            for job in admin.watch_job(job.id):  # noqa: B020
+            for job in states_of(admin, job):  # noqa: B020
                 progress.show(job)
         except KeyboardInterrupt as error:
             raise click.Abort() from RuntimeError(
                 f"Job {job.id} continues in the background; `shardkv job cancel {job.id}` cancels it. {error}".rstrip()
             )
     return job
+
+
+def states_of(admin: Admin, job: Job) -> Iterator[Job]:
+    """Yield each state of a job until it has ended. Raises DeadlineExceeded at the limit of the command."""
+    try:
+        for job in admin.watch_job(job.id):  # noqa: B020
+            yield job
+    except TimeIsUp as up:
+        hint = f"The job was not cancelled. Follow it with `shardkv job watch {job.id}`."
+        raise up.error(job_line(job), hint=hint, detail={"job": job.id, "state": job.state}) from None
 
 
 def exit_code_of(job: Job) -> int:

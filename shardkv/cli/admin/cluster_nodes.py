@@ -28,6 +28,7 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
+from shardkv.cli.wait_limit import with_wait_limit
 from shardkv.errors import DeadlineExceeded, LaunchError
 lazy from shardkv.admin import Admin, Compaction, Node, Plan
 lazy from shardkv.admin.read_leases import lease_warnings
@@ -371,6 +372,7 @@ def settings(admin: Admin, changes: tuple[str, ...]) -> None:
     help="Also rewrite the tables whose filters have an old format, which does not speed up gets in hash keyspaces.",
 )
 @json_option()
+@with_wait_limit
 @with_admin
 def compact(admin: Admin, nodes: tuple[str, ...], rewrite_filters: bool) -> int:
     """Free the disk space of deleted, overwritten and expired rows now, on all nodes or only on each NODE.

@@ -17,6 +17,7 @@ from shardkv.cli.admin_options import (
 )
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.progress import cancel_slow_message
+from shardkv.cli.wait_limit import with_wait_limit
 lazy from shardkv.admin import Admin
 
 
@@ -26,6 +27,7 @@ lazy from shardkv.admin import Admin
 @click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv cluster wait`.")
 @yes_option
 @json_option()
+@with_wait_limit
 @with_admin
 def set_replicas(admin: Admin, replicas: str, *, dry_run: bool, no_wait: bool, yes: bool) -> int:
     """Give every keyspace this many replicas, and also the keyspaces and Redis databases that are created later.

@@ -6,6 +6,7 @@ from shardkv.base.units import counted
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, keyspace_option, keyspaces, quiet_option, show
 from shardkv.cli.progress import ByteProgress
+from shardkv.cli.wait_limit import with_wait_limit
 lazy from shardkv.admin import Admin
 
 DIFFERENT, INCOMPLETE = 1, 3
@@ -15,6 +16,7 @@ DIFFERENT, INCOMPLETE = 1, 3
 @click.option("--keyspace", shell_complete=keyspaces, help="Compare only this keyspace.  [default: all]")
 @quiet_option
 @json_option()
+@with_wait_limit
 @with_admin
 def verify(admin: Admin, keyspace: str | None, *, quiet: bool) -> int:
     """Compare the keys, values and expiry times of each shard's replicas. The cluster stays available.

@@ -19,6 +19,7 @@ from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
 from shardkv.cli.options import SecondsType, as_json, confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.terminal import echo
+from shardkv.cli.wait_limit import with_wait_limit
 from shardkv.host.findings import SKIPPABLE_CHECKS, HostFinding
 from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host_name, parse_host, read_host
 from shardkv.limits import SHARDS_MAX
@@ -443,6 +444,7 @@ def upgrade(source: str, force: bool, yes: bool, timeout: float, skipped: tuple[
 @click.argument("address", required=False)
 @click.option("--dry-run", is_flag=True, help="Only list the changes.")
 @json_option()
+@with_wait_limit
 def remove(address: str | None, dry_run: bool) -> None:
     """Move all copies off this machine, remove it from the cluster, and uninstall its services. Run it as root.
 

@@ -30,6 +30,7 @@ from shardkv.cli.options import (
     yes_option,
 )
 from shardkv.cli.progress import cancel_slow_message
+from shardkv.cli.wait_limit import with_wait_limit
 from shardkv.errors import ShardKVError
 lazy from shardkv.admin import Admin, Keyspace, Recovered
 lazy from shardkv.cli.admin.cluster_status import machine_verdict
@@ -54,6 +55,7 @@ DATA = {"older": "a replica that was behind", "repaired": "the repaired store", 
 @click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch ID`.")
 @yes_option
 @json_option()
+@with_wait_limit
 @with_admin
 def set_keyspace(
     admin: Admin, /, name: str, *, replicas: int | None, dry_run: bool, no_wait: bool, yes: bool, **limit: Any

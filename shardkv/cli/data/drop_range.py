@@ -20,6 +20,7 @@ from shardkv.cli.options import (
     with_target,
     yes_option,
 )
+from shardkv.cli.wait_limit import with_wait_limit
 from shardkv.errors import AuthError, TryAgain
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.checks import check_droppable, limited_to, to_bounds
@@ -48,6 +49,7 @@ CONSEQUENCES = (
 @key_options
 @yes_option
 @json_option()
+@with_wait_limit
 @with_target
 def drop_range(
     target: ClientOptions,
