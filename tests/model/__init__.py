@@ -15,6 +15,8 @@ Callers that compete for a key are the subject of tests/cluster/test_linearizabl
     a fault                 a generator with `@fault` in faults.py, or a `Fault` in `Setup.faults`
     a kind of cluster       a `Setup` (run.py) with its `cluster`, `config` and client options
     a final check           a function in `Setup.final_checks`
+
+commands.py has a second model, for the tools: exports, imports, backups, restores and range deletes in random order.
 """
 
 import pytest
@@ -22,3 +24,4 @@ import pytest
 pytest.register_assert_rewrite(
     *(f"tests.model.{name}" for name in ("caller", "operations", "range_operations", "transaction_operations"))
 )
+pytest.register_assert_rewrite("tests.model.commands", "tests.model.layers")
