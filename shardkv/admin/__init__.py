@@ -1,7 +1,7 @@
 """The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process.
 
     admin             `Admin`, with the methods for nodes, shards, keyspaces and jobs
-    replica_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls, client_calls
+    replica_calls, resize_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls, client_calls
                       its other methods
     admin_connection  sends a request, and retries it
     read_leases       the warnings of the commands that change that setting
@@ -19,6 +19,7 @@ A new command needs:
 """
 
 from shardkv.admin.admin import Added, Admin
+from shardkv.admin.resize_calls import Resize
 from shardkv.control.commands.users import User
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.recovery import Recovered
@@ -73,6 +74,7 @@ __all__ = [
     "Repair",
     "ReplicaDigest",
     "ReplicaStatus",
+    "Resize",
     "Settings",
     "Shard",
     "SiteChange",

@@ -109,6 +109,7 @@ class AdminHandlers:
         self._view = service.view
         self._me = service.me
         self._reports = NodeReports(me=service.me)
+        self._job_marks: dict[tuple[int, int], tuple[int, int]] = {}
         self._access = AccessStates(service.view, service.me, service.secure_etcd)
 
         self._commands: dict[str, Handler] = {
@@ -159,7 +160,14 @@ class AdminHandlers:
         await self._service.catch_up()
         topology = self._view.topology
         last_reports = await self._reports.latest(topology, fresh=fresh) if reports else {}
-        return ClusterState(topology, last_reports, steady_ms(), dict(self._reports.last_measured))
+        measured = dict(self._reports.last_measured)
+        return ClusterState(topology, last_reports, steady_ms(), measured, job_marks=self._marks_of(topology))
+
+    def _marks_of(self, topology: Topology) -> dict[tuple[int, int], tuple[int, int]]:
+        """Return the last reported progress of the jobs, without those that were deleted."""
+        for key in [key for key in self._job_marks if key[0] not in topology.jobs]:
+            del self._job_marks[key]
+        return self._job_marks
 
     # Changes
 
@@ -358,7 +366,7 @@ class AdminHandlers:
         )
         store_problem = await store_check
         status = describe_status(
-            ClusterState(topology, last_reports, steady_ms()),
+            ClusterState(topology, last_reports, steady_ms(), job_marks=self._job_marks),
             processes,
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,

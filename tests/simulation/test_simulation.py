@@ -25,6 +25,7 @@ CHANGE_NOTHING = {
     "disconnect",  # it changes no stored state, and is a fault of tests/model
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
+    "watch_resize",  # `resize` runs it
 }
 NEED_TWO_CLUSTERS = {
     *["create_standby", "cancel_standby", "promote_standby", "run_standby", "switch_standby", "check_standby"],

@@ -2,7 +2,7 @@
 
     cluster, local_cluster         `cluster up`, `down` and the others that work on a data directory
     cluster_status, backup_status  the output of `cluster status`
-    cluster_nodes, cluster_replicas, cluster_verify, cluster_history, cluster_hot, replica_commands
+    cluster_nodes, cluster_resize, cluster_replicas, cluster_verify, cluster_history, cluster_hot, replica_commands
                                    the other `cluster` commands, and `keyspace set`
     admin_commands                 `keyspace`, `shard` and `job`
     keyspace_sizes                 their options and output for the maximum size of a keyspace

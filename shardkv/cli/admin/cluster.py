@@ -68,6 +68,7 @@ LOG_LINE = re.compile(r"(?P<time>\S+Z) (?P<level>[A-Z]+) (?P<process>\S+) (?P<te
 
 LAZY_COMMANDS = {
     **dict.fromkeys(("add-node", "remove-node", "forget", "rebalance", "compact", "settings"), "cluster_nodes"),
+    "resize": "cluster_resize",
     **dict.fromkeys(("wait", "recover", "forget-loss"), "replica_commands"),
     **dict.fromkeys(("history", "free-history"), "cluster_history"),
     "set-replicas": "cluster_replicas",

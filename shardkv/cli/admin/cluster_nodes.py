@@ -3,12 +3,14 @@
 import itertools
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from typing import Any
 lazy import json
 
 import click
 
+from shardkv.base.names import check_name
 from shardkv.base.units import counted, parse_size, table
 from shardkv.cli.admin.replica_commands import RESTORE_HINT
 from shardkv.cli.admin_options import (
@@ -28,18 +30,17 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
-from shardkv.cli.wait_limit import with_wait_limit
-from shardkv.errors import DeadlineExceeded, LaunchError
-lazy from shardkv.admin import Admin, Compaction, Node, Plan
+from shardkv.cli.wait_limit import TimeIsUp, with_wait_limit
+from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
+lazy from shardkv.admin import Admin, Compaction, Job, Node, Plan, Status
 lazy from shardkv.admin.read_leases import lease_warnings
+lazy from shardkv.admin.resize_calls import START_TIMEOUT_S, check_launcher
 lazy from shardkv.base.data_directory import SECRET_VARIABLE
 lazy from shardkv.control.jobs.job_steps import first_stage
 lazy from shardkv.topology.machines import LOCAL, host_in
 lazy from shardkv.topology.remedies import Step, refusal
 lazy from shardkv.transport.address import is_loopback, parse_address
 
-START_TIMEOUT_S = 60.0
-"""How long to wait for a node that the local launcher starts."""
 HOST_TIMEOUT_S = 7 * 24 * 3600.0
 """How long to wait for a node that the user starts on another host."""
 SHARE_MIN = 0.9
@@ -58,6 +59,13 @@ NODE_PORT = 7402
 @click.command("add-node", short_help="Add nodes and move shards to them.")
 @click.option("--count", type=click.IntRange(1, 100), default=1, help="Number of nodes.")
 @click.option(
+    "--name",
+    "names",
+    metavar="NAME",
+    multiple=True,
+    help="Name of the node; one option for each node. Default: the next unused node-<number>.",
+)
+@click.option(
     "--host", metavar="HOST", help="Add the node on another host: print the command to run there, and wait for it."
 )
 @click.option("--no-rebalance", is_flag=True, help="Do not move shards to them yet.")
@@ -67,6 +75,7 @@ def add_node(
     admin: Admin,
     *,
     count: int,
+    names: tuple[str, ...],
     host: str | None,
     no_rebalance: bool,
     rate_bytes_s: int,
@@ -77,22 +86,37 @@ def add_node(
     The launcher on this machine starts the nodes. With --host, you start them yourself. A cluster of `host up` gets
     its nodes from that command instead.
 
+    Without --name, each run adds further nodes. With it, a repeated run continues with the same node.
+
     \b
     Example:
       shardkv cluster add-node
+      shardkv cluster add-node --name node-4
       shardkv cluster add-node --count 2 --rate 50
       shardkv cluster add-node --host 10.0.0.4
     """
-    _check_kind_of_cluster(admin, waits_for_launcher=host is None and not no_wait)
+    names = tuple(dict.fromkeys(check_name(name, "node") for name in names))
+    is_counted = click.get_current_context().get_parameter_source("count") is not click.core.ParameterSource.DEFAULT
+    if names and is_counted and count != len(names):
+        raise click.UsageError(f"Got --count {count} but {counted(len(names), 'name')}. Pass --name for each node.")
+    status = admin.status()
+    _check_kind_of_cluster(status, waits_for_launcher=host is None and not no_wait)
+    states = {node.name: node.state for node in status.nodes}
+    new = [name for name in names if name not in states]
+    if host is None and (not names or any(states.get(name) != "serving" for name in names)):
+        check_launcher(status)
     plan = None
-    if not no_rebalance:
-        plan = admin.plan_add(count, rate_bytes_s=rate_bytes_s)
+    if not no_rebalance and (new or not names):
+        plan = admin.plan_add(count, names=new or None, rate_bytes_s=rate_bytes_s)
         show_plan(plan)
     added = [
-        admin.add_node(host=host or "", rebalance=not no_rebalance, rate_bytes_s=rate_bytes_s) for _ in range(count)
+        admin.add_node(name, host=host or "", rebalance=not no_rebalance, rate_bytes_s=rate_bytes_s)
+        # Existing nodes go first, so that the refusal of a name adds no other node.
+        for name in sorted(names, key=lambda name: name in new) or [""] * count
     ]
-    if host is not None:
-        click.echo(_start_instructions(admin, [each.node for each in added], host), err=True)
+    unjoined = [each.node for each in added if states.get(each.node, "not joined") == "not joined"]
+    if host is not None and unjoined:
+        click.echo(_start_instructions(admin, unjoined, host), err=True)
     if not no_wait:
         timeout_s = START_TIMEOUT_S if host is None else HOST_TIMEOUT_S
         nodes = [_wait_joined(admin, each.node, timeout_s) for each in added]
@@ -102,7 +126,8 @@ def add_node(
     result: dict[str, Any] = {"plan": plan, "added": added, "jobs": jobs} | ({} if no_wait else {"nodes": nodes})
     moved = counted(sum(len(job.done) for job in jobs), "shard")
     outcome = "; check `shardkv cluster status` for progress." if no_wait else f": moved {moved} there."
-    show(plain(result), f"Added {', '.join(each.node for each in added)}{outcome}")
+    failures = [job_line(job) for job in jobs if exit_code_of(job)]
+    show(plain(result), "\n".join([f"Added {', '.join(each.node for each in added)}{outcome}", *failures]))
     if plan is not None and no_wait:
         _say_why_uneven(plan)
     elif plan is not None:
@@ -127,9 +152,9 @@ def _say_why_short(next_plan: Plan) -> None:
     _say_why_uneven(next_plan)
 
 
-def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:
+def _check_kind_of_cluster(status: Status, *, waits_for_launcher: bool) -> None:
     """Send the operator of a cluster of `host up` to that command. One who starts nodes by hand may continue."""
-    if not admin.status().by_host_up:
+    if not status.by_host_up:
         return
     problem = "This cluster belongs to `host up`, and has no launcher that would start the node."
     error = refusal(LaunchError, problem, Step("add_node", by_host_up=True), ".")
@@ -143,6 +168,9 @@ def _wait_joined(admin: Admin, name: str, timeout_s: float) -> Node:
     try:
         with message_when_slow(f"Waiting for {name} to join ..."):
             node = admin.wait_joined(name, timeout=timeout_s)
+    except TimeIsUp as up:
+        hint = f"The addition continues once it has; see `shardkv cluster status`, or repeat it with --name {name}."
+        raise up.error(f"{name} has not joined yet.", hint=hint, detail={"node": name}) from None
     except DeadlineExceeded as error:
         raise LaunchError(
             error.message,
@@ -193,8 +221,8 @@ def _free_ports(admin: Admin, host: str) -> Iterator[int]:
     return (port for port in itertools.count(NODE_PORT) if port not in taken)
 
 
-@click.command("remove-node", short_help="Move all shards off a node, then stop it.")
-@click.argument("name", required=False, shell_complete=node_names)
+@click.command("remove-node", short_help="Move all shards off nodes, then stop them.")
+@click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=node_names)
 @click.option("--host", metavar="HOST", help="Remove all nodes of this machine together, so that each copy moves once.")
 @click.option("--force", is_flag=True, help="Do not wait for a node that is down.")
 @click.option("--accept-data-loss", metavar="NAME", help="Confirm data loss by repeating the node's name.")
@@ -203,7 +231,7 @@ def _free_ports(admin: Admin, host: str) -> Iterator[int]:
 @with_admin
 def remove_node(
     admin: Admin,
-    name: str | None,
+    names: tuple[str, ...],
     *,
     host: str | None,
     force: bool,
@@ -212,7 +240,7 @@ def remove_node(
     no_wait: bool,
     yes: bool,
 ) -> int:
-    """Move all shards of a node to the other nodes, then stop it.
+    """Move all shards of a node to the other nodes, then stop it. With several names, each copy moves once.
 
     If the node is down, its replicas are copied from the other nodes. If it has the last in-sync copy of a shard, the
     command waits for it, or fails with --force. With --accept-data-loss, such shards continue from a replica that is
@@ -224,23 +252,27 @@ def remove_node(
     The command prints its plan and starts at once; for a preview, call `Admin.plan_remove`. If no other node can take a
     shard, the plan lists it as `unplaced`, and the removal waits. If you cancel the job, the node stays in the cluster
     with the shards that it still has. If the job fails, the node takes no new shards until you repeat the command.
+    A repeated command follows the running job, and succeeds if the node has been removed.
 
     \b
     Example:
       shardkv cluster remove-node node-3
+      shardkv cluster remove-node node-4 node-5 node-6
       shardkv cluster remove-node node-3 --force --accept-data-loss node-3
       shardkv cluster remove-node --host 10.0.0.4
     """
-    if host is not None and name is None:
-        if force or accept_data_loss is not None:
-            raise click.UsageError("--force and --accept-data-loss apply to one node. Pass its NAME instead of --host.")
-        return _remove_host(admin, host, rate_bytes_s=rate_bytes_s, no_wait=no_wait, yes=yes)
-    if host is not None or name is None:
+    if (host is None) == (not names):
         raise click.UsageError("Pass either the NAME of a node or --host.")
+    if len({*names}) != 1:
+        if force or accept_data_loss is not None:
+            raise click.UsageError("--force and --accept-data-loss apply to one node. Pass only its NAME.")
+        return _remove_together(admin, names, host, rate_bytes_s=rate_bytes_s, no_wait=no_wait, yes=yes)
+    name = names[0]
     plan = admin.plan_remove(name, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_exposure(plan, yes=yes, undo=UNDO_REMOVAL)
-    if accept_data_loss is not None:
+    wish = next(node.wish for node in admin.nodes() if node.name == name)
+    confirm_exposure(plan, yes=yes or wish != "active", undo=UNDO_REMOVAL)
+    if accept_data_loss is not None and wish != "removed":
         confirm(
             f"Data that exists only on {accept_data_loss}, in the cluster at {selected_address()}, will be permanently "
             "lost.",
@@ -249,31 +281,49 @@ def remove_node(
     job = admin.remove_node(name, force=force, accept_data_loss=accept_data_loss, rate_bytes_s=rate_bytes_s)
     code = follow_job(admin, job, no_wait=no_wait, plan=plan)
     if not no_wait and not code and not wants_json():
-        click.echo(_after_removal(admin, name))
+        click.echo(after_removal(admin, [name]))
         if accept_data_loss is not None:
             click.echo(RESTORE_HINT)
     return code
 
 
-def _remove_host(admin: Admin, host: str, *, rate_bytes_s: int, no_wait: bool, yes: bool) -> int:
-    plan = admin.plan_remove_host(host, rate_bytes_s=rate_bytes_s)
+def _remove_together(
+    admin: Admin, names: tuple[str, ...], host: str | None, *, rate_bytes_s: int, no_wait: bool, yes: bool
+) -> int:
+    """Remove the nodes of `host`, or else those with these names."""
+    if host is None:
+        plan = admin.plan_remove(*names, rate_bytes_s=rate_bytes_s)
+    else:
+        plan = admin.plan_remove_host(host, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_exposure(plan, yes=yes, undo=UNDO_REMOVAL)
-    jobs = admin.remove_host(host, rate_bytes_s=rate_bytes_s)
+    is_repeated = all(node.wish != "active" for node in admin.nodes() if node.name in names or node.host == host)
+    confirm_exposure(plan, yes=yes or is_repeated, undo=UNDO_REMOVAL)
+    if host is None:
+        jobs = admin.remove_nodes(names, rate_bytes_s=rate_bytes_s)
+    else:
+        jobs = admin.remove_host(host, rate_bytes_s=rate_bytes_s)
     if not no_wait:
         jobs = [watch(admin, job) for job in jobs]
-    names = ", ".join(dict.fromkeys(job.asked["node"] for job in jobs))
-    unfinished = "\n".join(job_line(job) for job in jobs if job.state != "done")
-    done = f"Removed {names}. Stop the nodes on {host}, and delete their data directories."
-    show(plain({"plan": plan, "jobs": jobs}), unfinished or done)
-    return max(map(exit_code_of, jobs))
+    if unfinished := [job_line(job) for job in jobs if job.state != "done"]:
+        text = "\n".join(unfinished)
+    elif host is None:
+        text = after_removal(admin, names)
+    else:
+        removed = ", ".join(job.asked["node"] for job in jobs) or "all its nodes before"
+        text = f"Removed {removed}. Stop the nodes on {host}, and delete their data directories."
+    show(plain({"plan": plan, "jobs": jobs}), text)
+    return max(map(exit_code_of, jobs), default=0)
 
 
-def _after_removal(admin: Admin, name: str) -> str:
-    node = next((node for node in admin.nodes() if node.name == name), None)
-    if node is not None and node.started_by == "operator":
-        return f"{name} is empty. Stop it{' on ' + node.host if node.host else ''}, and delete its data directory."
-    return f"{name} is empty and was stopped. You can delete its data directory."
+def after_removal(admin: Admin, names: Collection[str]) -> str:
+    """Return a line for each removed node, with what is left to do."""
+    return "\n".join(
+        f"{node.name} is empty. Stop it{' on ' + node.host if node.host else ''}, and delete its data directory."
+        if node.started_by == "operator"
+        else f"{node.name} is empty and was stopped. You can delete its data directory."
+        for node in admin.nodes()
+        if node.name in names
+    )
 
 
 @click.command(short_help="Forget a router or metadata process that is not coming back.")
@@ -307,12 +357,19 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
     A rebalance makes only the moves that it has printed, unless it first has to split range shards that are too large
     to share. Other jobs plan again when they start. If the nodes stay uneven, the command says why.
 
+    If the job of an earlier run with the same --max-moves has not ended, the command follows that job.
+
     \b
     Example:
       shardkv cluster rebalance --dry-run
       shardkv cluster rebalance --max-moves 4 --rate 50
     """
     plan = admin.rebalance(dry_run=True, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
+    if not dry_run and (job := _running_rebalance(admin, max_moves)):
+        if rate_bytes_s:
+            with suppress(InvalidArgument):  # it has just ended
+                job = admin.set_job_rate(job.id, rate_bytes_s)
+        return follow_job(admin, job, no_wait=no_wait, plan=plan)
     show_plan(plan)
     if dry_run or not (plan.moves or plan.splits or _has_pins(admin)):
         show(plain({"plan": plan, "job": None}))
@@ -321,12 +378,22 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
     if plan.splits:
         job = admin.rebalance(moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     elif first_stage(plan.moves) == plan.moves:
-        job = admin.rebalance(plan=plan, rate_bytes_s=rate_bytes_s)
+        job = admin.rebalance(plan=plan, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     else:  # too large to store: the job plans its stages itself
         job = admin.rebalance(moves_max=len(plan.moves), rate_bytes_s=rate_bytes_s)
     code = follow_job(admin, job, no_wait=no_wait, plan=plan)
     _say_why_uneven(admin.rebalance(dry_run=True) if plan.splits and not no_wait else plan)
     return code
+
+
+def _running_rebalance(admin: Admin, max_moves: int | None) -> Job | None:
+    """Return the job of an earlier run with this limit. One that plans in stages has its own number of moves."""
+    for job in admin.jobs():
+        is_running = job.title == "rebalance" and not job.reason and not job.ended and job.state != "cancelling"
+        is_staged = not job.asked.keys().isdisjoint(("moves_left", "bytes_before"))
+        if is_running and (job.asked.get("moves_max") == max_moves or (is_staged and max_moves is None)):
+            return job
+    return None
 
 
 def _has_pins(admin: Admin) -> bool:

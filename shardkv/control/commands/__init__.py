@@ -2,7 +2,8 @@
 
     commands                 most commands, and `ADMIN_COMMANDS`, the table of their names
     cluster_replicas, users  the number of replicas of the whole cluster; users and their rights
-    host_removal             the removal of all nodes of a machine
+    host_removal             the removal of several nodes together, such as all of a machine
+    resize                   which nodes join and leave for a requested number
     sizes                    the maximum size of a keyspace
     roles                    who may write: programs, the applier of a standby, or no client
     restore, losses          the transactions of a restore; the record of accepted losses

@@ -1,4 +1,4 @@
-"""The removal of all nodes of a machine.
+"""The removal of several nodes together, such as all of a machine.
 
 Invariant: no job is created before all of these nodes are draining. So no copy moves to a node that leaves next.
 """
@@ -8,49 +8,55 @@ from typing import Any
 from shardkv.control.planning.planner import after_moves, plan_drain
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.state.job_documents import check_removable, mark_draining, new_job, next_job_id, removals
+from shardkv.control.state.job_documents import ensure_job, mark_draining, nodes_left_to_remove, removals
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import WANTED, PlannedMove
+from shardkv.topology.documents import PlannedMove
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
 
-def removable_nodes(topology: Topology, host: str, only: list[str] | None = None) -> list[str]:
-    """Return the nodes of a machine. Raises InvalidArgument if it has none, or too few others would remain."""
+def nodes_of_host(topology: Topology, host: str, only: list[str] | None = None) -> list[str]:
+    """Return the nodes of a machine, including removed ones. Raises InvalidArgument if it has never had any."""
     hosts = {name: node.host for name, node in topology.wanted.items()}  # also those that have not joined
     hosts |= {name: node.host for name, node in topology.nodes.items()}
-    hosts = {name: each for name, each in hosts.items() if each and desired_state(topology, name) != "removed"}
-    nodes = sorted(name for name in hosts if hosts[name] == host)
+    nodes = sorted(name for name, each in hosts.items() if each and each == host)
     if not nodes:
-        raise InvalidArgument(f"There is no node on host {host!r}. Valid: {', '.join(sorted({*hosts.values()}))}.")
-    if only is not None:
-        if not only or not {*only} <= {*nodes}:
-            raise InvalidArgument(f"`only` must name some of the nodes on host {host!r}: {', '.join(nodes)}.")
-        nodes = sorted({*only})
-    check_removable(topology, nodes[-1], removed=nodes[:-1])
-    return nodes
+        valid = {each for name, each in hosts.items() if each and desired_state(topology, name) != "removed"}
+        raise InvalidArgument(f"There is no node on host {host!r}. Valid: {', '.join(sorted(valid))}.")
+    if only is None:
+        return nodes
+    if not only or not {*only} <= {*nodes}:
+        raise InvalidArgument(f"`only` must name some of the nodes on host {host!r}: {', '.join(nodes)}.")
+    return sorted({*only})
 
 
 def remove_host(
     cluster: ClusterState, now_ms: int, *, host: str, only: list[str] | None = None, rate_bytes_s: int = 0
 ) -> tuple[MetaTxn, dict[str, Any]]:
-    """Create a job for each node that has none. The reply has all their `jobs`; with `more`, call this again."""
+    return remove_nodes(cluster, now_ms, names=nodes_of_host(cluster.topology, host, only), rate_bytes_s=rate_bytes_s)
+
+
+def remove_nodes(
+    cluster: ClusterState, now_ms: int, *, names: list[str], rate_bytes_s: int = 0
+) -> tuple[MetaTxn, dict[str, Any]]:
+    """Create a job for each node that needs one. The reply has all their `jobs`; with `more`, call this again."""
     cluster.require_current()
     topology = cluster.topology
-    nodes = removable_nodes(topology, host, only)
+    if not names:
+        raise InvalidArgument("Name at least one node to remove.")
+    nodes = nodes_left_to_remove(topology, names)
     builder = MetaTxnBuilder(topology)
     for node in nodes:
         if desired_state(topology, node) == "active" and not builder.is_full:
             mark_draining(builder, node)
-    jobs = [job.id for node in nodes for job in removals(topology, node)]
-    without_job = [node for node in nodes if not removals(topology, node)]
-    for number, node in enumerate(without_job, next_job_id(topology)):
+    jobs: list[int] = []
+    for node in nodes:
         if builder.is_full:
             return builder.txn(), {"jobs": jobs, "more": True}
-        builder.require_unchanged(f"{WANTED}{node}")
-        new_job(builder, "remove", {"node": node}, now_ms, rate_bytes_s, number=number)
-        jobs.append(number)
+        if not removals(topology, node):
+            mark_draining(builder, node)
+        jobs.append(ensure_job(builder, "remove", node, now_ms, rate_bytes_s))
     return builder.txn(), {"jobs": jobs, "more": False}
 
 
@@ -60,6 +66,6 @@ def plan_removal(cluster: ClusterState, nodes: list[str]) -> list[PlannedMove]:
     loads = cluster.loads()
     moves: list[PlannedMove] = []
     for node in nodes:
-        planned = after_moves(loads, moves)
-        moves += plan_drain(planned, node, available, leave_out=cluster.reserved, sites=cluster.sites, pending=moves)
+        planned, busy = after_moves(loads, moves), cluster.unplannable(node)
+        moves += plan_drain(planned, node, available, leave_out=busy, sites=cluster.sites, pending=moves)
     return moves

@@ -61,6 +61,10 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Shards that are too large to share. The job has them split first, and then plans its moves again."""
     uneven: str = ""
     """Why the nodes stay uneven after the job, and what helps; empty if nothing is in the way."""
+    added: list[str] = []
+    """For a resize: the nodes that get their share of the data."""
+    removed: list[str] = []
+    """For a resize: the nodes that it starts to remove, without those that are draining already."""
 
 
 def preview(

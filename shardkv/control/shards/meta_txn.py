@@ -10,7 +10,7 @@ from collections.abc import Collection
 import msgspec
 
 from shardkv.control.shards.replicas import check_members
-from shardkv.topology.documents import SHARDS, ShardDocument, encode_document
+from shardkv.topology.documents import SHARDS, ShardDocument, decode_document, encode_document
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
 
@@ -36,6 +36,11 @@ class MetaTxnBuilder:
     def put(self, key: str, document: msgspec.Struct) -> None:
         self.require_unchanged(key)
         self._puts[key] = encode_document(document)
+
+    def written(self, key: str) -> msgspec.Struct | None:
+        """Return the document that this transaction puts under a key, if any."""
+        value = self._puts.get(key)
+        return decode_document(key, value) if value is not None else None
 
     def delete(self, key: str) -> None:
         self.require_unchanged(key)

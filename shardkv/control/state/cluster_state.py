@@ -83,6 +83,8 @@ class ClusterState:
     """By shard: its last report by any node. After a move or a failover, the new primary takes a while to report."""
     returning: set[str] = field(default_factory=set)
     """Nodes that have registered again within `away_ms`, and have not reported since."""
+    job_marks: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
+    """By id and creation time of a job: its bytes done and in total, as last reported. `job_progress` updates it."""
     reserved: set[int] = field(init=False)
     """Shards in doubt or in a change, including changes that start in this tick."""
     changes_by_node: Counter[str] = field(init=False)
@@ -269,6 +271,18 @@ class ClusterState:
                 finished = {*job.done, *job.skipped}
                 moves += [move for move in job.moves if move.shard not in finished and move.target in available]
         return moves
+
+    def unplannable(self, node: str) -> set[int]:
+        """Return the shards whose copy on a draining node must wait for the end of a change before it gets a target.
+
+        The move of another copy off a draining node is no obstacle, so nodes that leave together plan at once.
+        """
+        sources = {number: each.change.leaving for number, each in self.topology.shards.changing.items() if each.change}
+        return self.reserved - {
+            number
+            for number, source in sources.items()
+            if source not in ("", node) and not self.accepts_shards(source) and not self.topology.shards[number].doubt
+        }
 
     def plan_rebalance(self, *, only_to: list[str] | None = None, moves_max: int | None = None) -> list[PlannedMove]:
         """Plan the moves that balance the available nodes. `only_to`: move shards only to these nodes."""

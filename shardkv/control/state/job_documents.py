@@ -20,7 +20,7 @@ from shardkv.base.units import counted
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.shards.shard_changes import check_neighbors, check_split_at
-from shardkv.control.state.balance_holds import next_rebalance
+from shardkv.control.state.balance_holds import next_rebalance, pinned_nodes
 from shardkv.control.state.keyspaces import active_nodes, desired_state, starter_of
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
@@ -37,12 +37,14 @@ from shardkv.topology.documents import (
     PlannedMove,
     ShardDocument,
 )
+from shardkv.topology.machines import host_in
 from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
 ENDED: frozenset[JobState] = frozenset(("cancelled", "done", "failed"))
 ACTIVE: frozenset[JobState] = frozenset(("planned", "running", "paused"))
+NODES_AT_ONCE_MAX = 100
 _COUNTED_NAME = re.compile(r"node-([0-9]{1,6})")
 
 
@@ -58,18 +60,38 @@ def new_job(
     now_ms: int,
     rate_bytes_s: int = 0,
     moves: Sequence[PlannedMove] = (),
-    *,
-    number: int = 0,
-) -> None:
-    """Create a job with the next id. Arguments that are None are omitted.
-
-    `number`: its id, for several jobs in one transaction. These count up from `next_job_id`.
-    """
-    number = number or next_job_id(builder.topology)
+) -> int:
+    """Create a job, and return its id. Arguments that are None are omitted."""
+    counter = builder.written(JOB_ID_COUNTER)
+    number = counter.next if isinstance(counter, CounterDocument) else next_job_id(builder.topology)
     args = {name: value for name, value in args.items() if value is not None}
     job = JobDocument(number, kind, args=args, moves=[*moves], created_ms=now_ms, rate_bytes_s=rate_bytes_s)
     builder.put(JOB_ID_COUNTER, CounterDocument(number + 1))
     builder.put(f"{JOBS}{number}", job)
+    return number
+
+
+def jobs_of(topology: Topology, kind: JobKind, node: str) -> list[JobDocument]:
+    """Return the jobs that add or remove a node, oldest first."""
+    return [job for _, job in sorted(topology.jobs.items()) if job.kind == kind and job.args.get("node") == node]
+
+
+def last_job_of(topology: Topology, kind: JobKind, node: str) -> JobDocument | None:
+    """Return the newest active job that adds or removes a node, or else the newest finished one."""
+    return max(jobs_of(topology, kind, node), key=lambda job: (job.state in ACTIVE, job.id), default=None)
+
+
+def ensure_job(builder: MetaTxnBuilder, kind: JobKind, node: str, now_ms: int, rate_bytes_s: int, **args: Any) -> int:
+    """Return the id of the active job that adds or removes a node. Without one, create it with these further `args`.
+
+    A rate other than 0 also applies to a job that exists.
+    """
+    job = last_job_of(builder.topology, kind, node)
+    if job is None or job.state not in ACTIVE:
+        return new_job(builder, kind, {"node": node, **args}, now_ms, rate_bytes_s)
+    if rate_bytes_s not in (0, job.rate_bytes_s):
+        builder.put(f"{JOBS}{job.id}", msgspec.structs.replace(job, rate_bytes_s=rate_bytes_s))
+    return job.id
 
 
 # Creating jobs. These functions raise InvalidArgument if the request makes no sense in the current state.
@@ -96,52 +118,79 @@ def submit_add(
     started_by: Literal["launcher", "operator"] = "launcher",
     rebalance: bool = True,
     rate_bytes_s: int = 0,
-) -> MetaTxn:
+) -> tuple[MetaTxn, dict[str, Any]]:
     """Add a node and, with `rebalance`, move its share of the data to it once it has joined.
 
     Without `rebalance`, it gets no shards automatically before the next rebalance.
-    `name`: by default the next unused node-<number>.
+    `name`: by default the next unused node-<number>. If that node exists, only what is left of this is done.
     """
     node = check_name(name or next_node_name(topology), "node")
     if host:
         check_name(host, "host")
-    if node in topology.wanted or node in topology.nodes:
-        raise InvalidArgument(
-            f"Node {node} already exists ({desired_state(topology, node)}); node names cannot be reused."
-        )
     builder = MetaTxnBuilder(topology)
-    pinned_until = 0 if rebalance else next_rebalance(topology)
-    builder.put(f"{WANTED}{node}", DesiredNodeDocument(node, host, "active", started_by, pinned_until))
-    if rebalance:
-        new_job(builder, "add", {"node": node}, now_ms, rate_bytes_s)
-    return builder.txn()
+    if node in topology.wanted or node in topology.nodes:
+        _check_same_node(topology, node, host, started_by)
+        last = last_job_of(topology, "add", node)
+        if node in pinned_nodes(topology) and rebalance:
+            builder.put(f"{WANTED}{node}", msgspec.structs.replace(topology.wanted[node], pinned_until=0))
+        elif last is None or last.state == "done":
+            return builder.txn(), {"node": node, "job": last.id if last and rebalance else 0}
+    else:
+        pinned_until = 0 if rebalance else next_rebalance(topology)
+        builder.put(f"{WANTED}{node}", DesiredNodeDocument(node, host, "active", started_by, pinned_until))
+    job = ensure_job(builder, "add", node, now_ms, rate_bytes_s) if rebalance else 0
+    return builder.txn(), {"node": node, "job": job}
+
+
+def _check_same_node(topology: Topology, node: str, host: str, started_by: str) -> None:
+    """Raise InvalidArgument unless the node of this name is the one that an addition asks for."""
+    if (state := desired_state(topology, node)) != "active":
+        raise InvalidArgument(f"Node {node} already exists ({state}); node names cannot be reused.")
+    wanted, known, starter = topology.wanted.get(node), topology.nodes.get(node), starter_of(topology, node)
+    hosts = [wanted.host] if wanted and wanted.host else [known.host, host_in(known.address)] if known else []
+    if started_by != starter or host not in ("", *hosts):
+        where = f" on {hosts[0]}" if hosts and hosts[0] else ""
+        raise InvalidArgument(f"Node {node} already exists{where}, started by the {starter}.", hint="Use another name.")
 
 
 def submit_remove(
     topology: Topology, node: str, now_ms: int, *, accept_data_loss: str = "", rate_bytes_s: int = 0
-) -> MetaTxn:
-    """Drain a node, then stop it.
+) -> tuple[MetaTxn, dict[str, Any]]:
+    """Drain a node, then stop it. If that is in progress or done, the reply has that job.
 
     `accept_data_loss`: the name of the node again, to confirm that its data may be lost if it is unavailable.
     """
-    check_removable(topology, node)
+    is_left = bool(nodes_left_to_remove(topology, [node]))
     if accept_data_loss not in ("", node):
         raise InvalidArgument(f"accept_data_loss is {accept_data_loss!r}, but the node to remove is {node!r}.")
-    args: dict[str, Any] = {"node": node} | ({"accept_data_loss": node} if accept_data_loss else {})
-    for job in removals(topology, node):
-        if job.args.items() >= args.items():
-            finish = Step("resume_job" if job.state == "paused" else "wait", job=job.id)
-            raise refusal(InvalidArgument, f"Job {job.id} is already removing node {node}.", finish, ".")
     builder = MetaTxnBuilder(topology)
+    if not is_left and (done := [job for job in jobs_of(topology, "remove", node) if job.state == "done"]):
+        return builder.txn(), {"job": done[-1].id}
     mark_draining(builder, node)
-    new_job(builder, "remove", args, now_ms, rate_bytes_s)
-    return builder.txn()
+    if is_left and accept_data_loss and not any("accept_data_loss" in job.args for job in removals(topology, node)):
+        check_removable(topology, node)
+        job = new_job(builder, "remove", {"node": node, "accept_data_loss": node}, now_ms, rate_bytes_s)
+    else:
+        job = ensure_job(builder, "remove", node, now_ms, rate_bytes_s)
+    return builder.txn(), {"job": job}
 
 
 def mark_draining(builder: MetaTxnBuilder, node: str) -> None:
+    """Let a node drain, unless it is draining or removed already."""
     topology = builder.topology
-    node_document = topology.wanted.get(node) or DesiredNodeDocument(node, started_by=starter_of(topology, node))
-    builder.put(f"{WANTED}{node}", msgspec.structs.replace(node_document, state="draining"))
+    builder.require_unchanged(f"{WANTED}{node}")
+    if desired_state(topology, node) == "active":
+        wanted = topology.wanted.get(node) or DesiredNodeDocument(node, started_by=starter_of(topology, node))
+        builder.put(f"{WANTED}{node}", msgspec.structs.replace(wanted, state="draining"))
+
+
+def nodes_left_to_remove(topology: Topology, nodes: Iterable[str]) -> list[str]:
+    """Return those that are not removed yet. Raises InvalidArgument if one is unknown, or too few others remain."""
+    left = [node for node in dict.fromkeys(nodes) if desired_state(topology, node) != "removed"]
+    for node in left:
+        if not removals(topology, node):
+            check_removable(topology, node, removed=[each for each in left if each != node])
+    return left
 
 
 def check_removable(topology: Topology, node: str, *, added: int = 0, removed: Sequence[str] = ()) -> None:
@@ -180,8 +229,7 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
 
 def removals(topology: Topology, node: str) -> list[JobDocument]:
     """The active jobs that remove a node. There can be two: the second one accepts the loss of its data."""
-    jobs = topology.jobs.values()
-    return [job for job in jobs if job.kind == "remove" and job.state in ACTIVE and job.args.get("node") == node]
+    return [job for job in jobs_of(topology, "remove", node) if job.state in ACTIVE]
 
 
 def submit_rebalance(

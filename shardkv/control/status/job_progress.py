@@ -2,6 +2,8 @@
 
 A job counts keys and values before compression, as its plan does. Nodes report the bytes that they transfer, which are
 compressed. So a shard counts by the share of its transfer that is done, and the time left allows for that ratio.
+
+Invariant: in the answers of one metadata process, neither the total of a job nor its finished share ever falls.
 """
 
 from typing import NamedTuple
@@ -22,6 +24,16 @@ class JobFigures(NamedTuple):
     eta_s: float | None
 
 
+def advanced(before: tuple[int, int], done: int, total: int) -> tuple[int, int]:
+    """Return bytes done and in total, raised so that neither the total nor the finished share is below `before`.
+
+    A move that is tried again starts from nothing, and a plan can change. The progress then stands still for a while.
+    """
+    done_before, total_before = before
+    is_complete, total = done == total > 0, max(total, total_before)
+    return total if is_complete else max(done, -(-done_before * total // (total_before or 1))), total
+
+
 def resized_shards(cluster: ClusterState, job: JobDocument) -> list[ShardDocument]:
     """Return the shards whose number of replicas a job sets."""
     view = cluster.topology.keyspaces.get(job.args.get("keyspace", ""))
@@ -33,7 +45,7 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
     transfers, bytes_s = _transfers(cluster, job, changes)
     finished = {*job.done, *job.skipped}
     done, sizes = _planned(cluster, job)
-    total = done
+    total = done + job.args.get("bytes_left", 0)
     moving_bytes = moving_compressed_bytes = 0
     for number in sizes.keys() | transfers.keys():
         size, *later = sizes.get(number, [0])
@@ -41,8 +53,8 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
             done += size
         elif number in transfers:
             sent, to_send = transfers[number]
-            # The planned size stays, or a paused move would seem to advance as its shard grows.
-            size = max(size, 0 if "replicas" in job.args else to_send) or cluster.bytes_of(number)
+            # The planned size stays. The files to send can be much larger: after a split, they have both halves.
+            size = size or to_send or cluster.bytes_of(number)
             done += min(size, size * sent // to_send if to_send else sent)
             if to_send:
                 moving_bytes += size
@@ -55,20 +67,26 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
         eta_s = None
     else:
         eta_s = (total - done) * (moving_compressed_bytes / moving_bytes if moving_bytes else 1) / bytes_s
-    return JobFigures(done, total, bytes_s, eta_s)
+    key = job.id, job.created_ms
+    done, total = cluster.job_marks[key] = advanced(cluster.job_marks.get(key, (0, 0)), done, total)
+    return JobFigures(total if job.state == "done" else done, total, bytes_s, eta_s)
 
 
 def _planned(cluster: ClusterState, job: JobDocument) -> tuple[int, dict[int, list[int]]]:
     """Return the bytes of the finished moves, and by shard, the sizes of the copies that are to come, in order."""
     finished = {*job.done, *job.skipped}
     sizes: dict[int, list[int]] = {}
-    done = 0
+    done: int = job.args.get("bytes_before", 0)
     for move in job.moves:
         shard = cluster.topology.shards.get(move.shard)
         if move.shard in finished or (shard and move.target in shard.isr and move.source not in shard.holders):
             done += move.bytes
         else:
             sizes.setdefault(move.shard, []).append(move.bytes)
+    if job.kind == "remove" and job.state not in ENDED:  # it plans only some of its moves at a time
+        for shard in cluster.topology.shards.held_by(job.args["node"]):
+            if not shard.dropped:
+                sizes[shard.id] = sizes.get(shard.id, [cluster.measurement_of(shard).bytes])[-1:]
     return done, sizes | {shard.id: [cluster.bytes_of(shard.id)] for shard in resized_shards(cluster, job)}
 
 

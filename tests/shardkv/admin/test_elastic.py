@@ -119,13 +119,11 @@ def test_the_script_that_grows_a_cluster(world: ClusterWorld, partition: Partiti
 
     with Admin(world.address) as admin, Writer(world, world.new_keyspace(partition, shards=6)) as writer:
         until(lambda: len(writer.acknowledged) > 100)
-        assert "The cluster has 2 nodes" in grow("--nodes", "3", "--dry-run")
+        assert "Would add node-" in grow("--nodes", "3", "--dry-run")
         told = grow("--nodes", "3")
         added = active(admin)[-1]
-        assert f"Added {added}; waiting for it to join." in told
-        assert "(add) done" in told
-        assert f"{added}: " in told.splitlines()[-1]
-        assert "(remove) done" in grow("--nodes", "2", "--rate", "100")
+        assert told.endswith(f", {added}.\n") and admin.nodes()[-1].shards
+        grow("--nodes", "2", "--rate", "100")
         assert added not in active(admin)
     writer.check()
 

@@ -129,12 +129,10 @@ def test_a_silent_node_with_the_only_copy_is_not_removed_by_force_alone() -> Non
 
 def test_the_loss_of_a_node_can_be_accepted_while_a_job_waits_for_it() -> None:
     topology, _ = asked(made(), "remove_node", name="node-2")
-    assert "Job 1 is already removing node node-2" in refused(topology, "remove_node", name="node-2")
+    assert asked(topology, "remove_node", name="node-2")[1] == {"job": 1}
     assert plan(situation(topology, silent=("node-2",)), {"kind": "remove", "node": "node-2"}).moves
     topology, _ = asked(topology, "remove_node", silent=("node-2",), name="node-2", accept_data_loss="node-2")
-    assert "Job 2 is already removing node node-2" in refused(
-        asked(topology, "cancel_job", job=1)[0], "remove_node", name="node-2"
-    )
+    assert asked(asked(topology, "cancel_job", job=1)[0], "remove_node", name="node-2")[1] == {"job": 2}
     topology, _ = asked(topology, "cancel_job", job=2)
     assert topology.wanted["node-2"].state == "draining"
     topology, _ = asked(topology, "cancel_job", job=1)

@@ -59,7 +59,7 @@ def test_programs_that_start_together_create_one_keyspace(run, shared_cluster):
 def test_a_dry_run_shows_the_moves_of_the_real_run(tmp_path):
     with cluster_world(tmp_path, "--nodes", "2") as world, Admin(world.address) as admin:
         environment = os.environ | {"SHARDKV_ROUTER": world.address}
-        for nodes, says in (("4", "Would add 2 nodes"), ("2", "Would remove node-3, node-4")):
+        for nodes, says in (("4", "Would add node-3, node-4,"), ("2", "remove node-3, node-4.")):
             command, before = [sys.executable, GROW, "--nodes", nodes], len(admin.jobs())
             plan = subprocess.check_output([*command, "--dry-run"], env=environment, text=True)
             assert (says in plan, len(admin.jobs())) == (True, before)

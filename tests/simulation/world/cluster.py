@@ -4,12 +4,14 @@ import asyncio
 import os
 import shutil
 import traceback
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from unittest.mock import patch
 
 from shardkv import Admin
 from shardkv.base.sizing import NODE_BYTES_MIN, BudgetGrowth
+from shardkv.control.commands import resize
 from shardkv.errors import ShardKVError, StorageError, StorePoisoned, WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
@@ -163,6 +165,17 @@ class Cluster:
             self.nodes.append(name)
         self.start(name)
 
+    @contextmanager
+    def launching(self):
+        """Let a resize take all nodes for those of a launcher, although they listen on ports."""
+        with patch.object(resize, "starter_of", lambda topology, name: "launcher"):
+            yield
+
+    def launch(self, name):
+        """Give an added node a machine, unless it has one."""
+        if name not in self.machines:
+            self.add_machine(name)
+
     def nodes_on(self, host):
         return [name for name in self.nodes if self.machines[name].host == host]
 
@@ -280,6 +293,9 @@ class Cluster:
             observe(before, self.topology)
         if self.topology.shards.changed_since(before.shards):
             self.progress.on_shard_change()
+        for name, wanted in self.topology.wanted.items():
+            if wanted.started_by == "launcher" and name not in self.machines:
+                scheduler.after(0.1, self.launch, name)
         for name in self.nodes:
             if self.is_removed(name):
                 scheduler.after(rng.uniform(0.1, 1), self._stop_if_removed, name)
