@@ -5,6 +5,7 @@
 FROM python:3.15-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml hatch_build.py README.md LICENSE ./
+COPY configs/monitoring/alerts.yml configs/monitoring/
 COPY configs/systemd/shardkv-cluster.service configs/systemd/
 COPY shardkv shardkv
 COPY router router

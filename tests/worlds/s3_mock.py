@@ -103,8 +103,8 @@ class MockS3(http.server.ThreadingHTTPServer):
 
     request_queue_size = 128
 
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, host="127.0.0.1"):
+        super().__init__((host, 0), _Handler)
         self.objects, self.parts, self.lock = {}, {}, threading.Lock()
         self.listed = {}
         """By prefix: the names of the last listing, for its later pages."""
@@ -130,16 +130,16 @@ class MockS3(http.server.ThreadingHTTPServer):
 
 
 @contextlib.contextmanager
-def mock_s3(tls=None):
+def mock_s3(tls=None, host="127.0.0.1"):
     """Start a server, and point all AWS_ variables at it, including the fallback for missing keys."""
-    with MockS3() as server:
+    with MockS3(host) as server:
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
-        url = f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}"
+        url = f"{'https' if tls else 'http'}://{host}:{server.server_port}"
         variables = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
         variables |= {"AWS_ENDPOINT_URL": url, "AWS_METADATA_ENDPOINT": url, "AWS_REGION": "us-east-1"}
         variables |= {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy"}
-        variables |= {"NO_PROXY": "127.0.0.1", "no_proxy": "127.0.0.1"}
+        variables |= {"NO_PROXY": host, "no_proxy": host}
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             with mock.patch.dict(os.environ, variables, clear=True):
