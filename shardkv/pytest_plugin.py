@@ -107,7 +107,7 @@ class ShardkvCluster:
         """
         name = name or self.nodes[0]
         admin = self._cleanup.enter_context(_admin(self.address))
-        if any(node.name == name and node.sole_copies for node in admin.wait_ready().nodes):
+        if any(node.name == name and node.sole_copies for node in admin.wait_ready(ignore_full=True).nodes):
             raise InvalidArgument(
                 f"Node {name} has the only copy of some shards.", hint="Set `shardkv_replicas = 3` in pytest.ini."
             )

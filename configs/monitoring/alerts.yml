@@ -1,4 +1,5 @@
 # Prometheus alert rules for shardkv. The thresholds are starting points; docs/metrics.md explains the metrics.
+# The rules on shardkv_finding report what `cluster status` does; docs/monitoring.md lists the codes.
 
 groups:
   - name: shardkv
@@ -12,28 +13,44 @@ groups:
           description: "Other alerts cannot fire without it. See `shardkv cluster logs web`."
 
       - alert: ShardkvOutage
-        expr: min by (job) (shardkv_verdict{state="outage"}) == 1
+        expr: >-
+          max by (job, code, subject, step) (shardkv_finding{severity="outage"})
+          and on (job) min by (job) (shardkv_verdict{state="outage"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Some shards are unavailable, or no router serves."
-          description: "See `shardkv cluster status`."
+          summary: "The cluster has an outage: {{ $labels.code }} {{ $labels.subject }}"
+          description: "{{ with $labels.step }}First step: {{ . }}. {{ end }}`shardkv cluster status` has the details."
 
       - alert: ShardkvWritesRefused
-        expr: max by (job) (shardkv_verdict{state="refusing writes"}) == 1
+        expr: max by (job, code, subject, step) (shardkv_finding{severity="refusing writes"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The cluster refuses writes."
-          description: "A keyspace is full, its standby was promoted, an operator has stopped it, or a switch was interrupted. See `shardkv cluster status`."
+          summary: "The cluster refuses writes: {{ $labels.code }} {{ $labels.subject }}"
+          description: "{{ with $labels.step }}First step: {{ . }}. {{ end }}`shardkv cluster status` has the details."
 
       - alert: ShardkvDegraded
-        expr: min by (job) (shardkv_verdict{state="degraded"}) == 1
+        expr: >-
+          max by (job, code, subject, step) (shardkv_finding{severity="degraded"})
+          and on (job) min by (job) (shardkv_verdict{state="degraded"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster is degraded."
-          description: "`shardkv cluster status` says why, and what to do."
+          summary: "The cluster is degraded: {{ $labels.code }} {{ $labels.subject }}"
+          description: "{{ with $labels.step }}First step: {{ . }}. {{ end }}`shardkv cluster status` has the details."
+
+      # The codes that this rule leaves out have their own rules below.
+      - alert: ShardkvWarning
+        expr: >-
+          max by (job, code, subject, step) (shardkv_finding{severity="warning",
+          code!~"node_slow|overloaded|short_of_memory|disk_nearly_full|locks_in_doubt|job_waiting|certificate_expiring",
+          code!~"backup_damaged|follow_stalled|standby_behind|standby_paused|two_writable_sites|source_not_told"})
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster needs attention: {{ $labels.code }} {{ $labels.subject }}"
+          description: "{{ with $labels.step }}First step: {{ . }}. {{ end }}`shardkv cluster status` has the details."
 
       - alert: ShardkvProcessDown
         expr: shardkv_up == 0
@@ -159,12 +176,12 @@ groups:
           description: "Flushes and compactions do not keep up. Add a node, or use a faster disk."
 
       - alert: ShardkvDiskNearlyFull
-        expr: shardkv_disk_free_bytes / shardkv_disk_size_bytes < 0.1
+        expr: max by (job, code, subject, step) (shardkv_finding{code="disk_nearly_full"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.process }} has {{ $value | humanizePercentage }} left."
-          description: "Free some space, or add a node."
+          summary: "The disk of {{ $labels.subject }} is nearly full."
+          description: "{{ with $labels.step }}First step: {{ . }}. {{ end }}`shardkv cluster status` has the details."
 
       - alert: ShardkvDiskProblem
         expr: shardkv_node_disk_problem > 0
@@ -189,12 +206,12 @@ groups:
           description: "It waits for an unavailable shard, and so do those keys. See `shardkv cluster status`."
 
       - alert: ShardkvJobWaiting
-        expr: max by (job) (shardkv_jobs_waiting) > 0
+        expr: max by (job, code, subject, step) (shardkv_finding{code="job_waiting"})
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "A job has been waiting for half an hour."
-          description: "`shardkv job list` says what it waits for."
+          summary: "Job {{ $labels.subject }} has been waiting for half an hour."
+          description: "{{ with $labels.step }}First step: {{ . }}. {{ end }}`shardkv cluster status` has the details."
 
       - alert: ShardkvQueueBacklog
         expr: max by (job, keyspace, queue) (shardkv_queue_oldest_wait_seconds) > 600

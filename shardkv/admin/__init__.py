@@ -26,6 +26,7 @@ from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.replica_status import Behind, ReplicaStatus
 from shardkv.control.status.comparison import Comparison, ReplicaDigest
+from shardkv.control.status.findings import Finding
 from shardkv.control.status.hot_keys import HotKey, HotKeys, KeyConflicts
 from shardkv.control.status.machine_status import MachineStatus, MachineSurvival
 from shardkv.control.status.old_access_uses import OldAccessUse
@@ -51,6 +52,7 @@ __all__ = [
     "Clients",
     "Compaction",
     "Comparison",
+    "Finding",
     "Grant",
     "HeldSnapshot",
     "HotKey",

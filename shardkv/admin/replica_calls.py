@@ -2,25 +2,34 @@
 
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
-from shardkv.base.rates import progress_text
-from shardkv.base.units import counted, to_timeout_s
+from shardkv.base.units import to_timeout_s
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.status.comparison import Comparison
+from shardkv.control.status.diagnosis import diagnosed, metadata_down
+from shardkv.control.status.findings import ABOUT_ROOM, Finding, kind_of, worst_first
 from shardkv.control.status.status import Job, Shard, Status
-from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
+from shardkv.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    KeyspaceFull,
+    MetadataUnavailable,
+    ShardKVError,
+    UnavailableError,
+)
 from shardkv.topology.remedies import refusal
 
 READY_POLL_S = 0.1
 READY_POLL_S_MAX = 1.0
 """A wait polls less often as it lasts, since each status asks every process."""
+OBSTACLES_NAMED = 3
 COMPARE_ATTEMPTS = 3
 """A comparison can meet a handover or a move."""
 STATUS_TIMEOUT_S = 5.0
@@ -81,21 +90,33 @@ class ReplicaCalls:
         timeout: float | None = None,
         on_wait: Callable[[str], object] | None = None,
         ignore_restores: bool = False,
+        ignore_full: bool = False,
     ) -> Status:
-        """Wait until every process serves, every replica is in sync and no job runs. Paused jobs do not count.
+        """Wait until every process and the launcher serve, every replica is in sync, and no job runs.
 
-        `on_wait` is called with the reason after each check that fails. Raises DeadlineExceeded with the last one.
-        `ignore_restores`: do not wait for the temporary keyspaces of a restore, which may have been abandoned.
+        A removal that has failed or is paused counts, but other paused jobs do not. A read-only cluster can be ready.
+        `on_wait` is called with the reason after each check that fails. `ignore_full`: accept full keyspaces and disks,
+        as before a backup or a restart. `ignore_restores`: for a backup, also accept the temporary keyspaces of a
+        restore, which may have been abandoned. It implies `ignore_full`.
+
+        Raises KeyspaceFull at once, and otherwise DeadlineExceeded. `detail["findings"]` has the reasons.
         """
-        return self._wait_until("ready", timeout, on_wait, ignores_restores=ignore_restores)
+        ignores_full = ignore_full or ignore_restores
+        return self._wait_until("ready", timeout, on_wait, ignores_restores=ignore_restores, ignores_full=ignores_full)
 
-    def wait_safe(self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None) -> Status:
+    def wait_safe(
+        self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None, ignore_full: bool = False
+    ) -> Status:
         """Wait as `wait_ready` does, and until the cluster survives the loss of any one machine.
 
         Keyspaces with one copy do not count; `machine_survival.one_copy` of the result names them. Raises
         InvalidArgument, with the reasons, once the cluster is ready and only an operator can make it safe.
         """
-        return self._wait_until("safe", timeout, on_wait)
+        return self._wait_until("safe", timeout, on_wait, ignores_full=ignore_full)
+
+    def _status(self, **options: Any) -> Status:
+        """Return the status with its findings, which a metadata process of the last release does not send."""
+        return diagnosed(self._connection.query("status", Status, **options), round(1000 * time.time()))
 
     def _wait_until(
         self,
@@ -104,6 +125,7 @@ class ReplicaCalls:
         on_wait: Callable[[str], object] | None,
         *,
         ignores_restores: bool = False,
+        ignores_full: bool,
     ) -> Status:
         timeout_s = to_timeout_s(timeout, self._timeout_s)
         started = time.monotonic()
@@ -111,20 +133,25 @@ class ReplicaCalls:
         status_s = STATUS_TIMEOUT_S
         while True:
             try:
-                status = self._connection.query("status", Status, timeout_s=status_s, fresh=True)
-                reason = next(_unready(_without_restores(status) if ignores_restores else status), "")
+                status = self._status(timeout_s=status_s, fresh=True)
+                obstacles = _obstacles(status, ignores_restores=ignores_restores, ignores_full=ignores_full)
+                reason = " ".join(each.text for each in obstacles[:OBSTACLES_NAMED])
                 if goal == "safe" and not reason:
                     reason = _unsafe(status)
             except (UnavailableError, DeadlineExceeded) as error:
-                reason = error.message
+                is_from_router = type(error) in (UnavailableError, MetadataUnavailable)
+                obstacles = [metadata_down()] if is_from_router else []
+                reason = " ".join([error.message, *(each.text for each in obstacles)])
                 if isinstance(error, DeadlineExceeded):  # the machine may be slow
                     status_s = max(STATUS_TIMEOUT_S, min(2 * status_s, end - time.monotonic()))
             if not reason:
                 return status
+            if full := [each for each in obstacles if each.code == "keyspace_full"]:
+                problem = f"The cluster is not {goal}. {' '.join(each.text for each in full[:OBSTACLES_NAMED])}"
+                raise _not_ready(KeyspaceFull, problem, "To wait for the rest anyway, pass --ignore-full.", obstacles)
             if time.monotonic() >= end:
-                raise DeadlineExceeded(
-                    f"The cluster is not {goal} after {timeout_s:g} s. {reason}", hint="See `shardkv cluster status`."
-                )
+                problem = f"The cluster is not {goal} after {timeout_s:g} s. {reason}"
+                raise _not_ready(DeadlineExceeded, problem, "See `shardkv cluster status`.", obstacles)
             if on_wait is not None:
                 on_wait(reason)
             pause_s = min((time.monotonic() - started) / 20, READY_POLL_S_MAX, end - time.monotonic())
@@ -221,36 +248,20 @@ def _unsafe(status: Status) -> str:
     return ""
 
 
-def _without_restores(status: Status) -> Status:
-    keyspaces = [
-        each for each in status.keyspaces if not (each.state == "being made" and each.name.startswith("restore-"))
+def _obstacles(status: Status, *, ignores_restores: bool, ignores_full: bool) -> list[Finding]:
+    """Return the findings that keep a cluster from being ready."""
+    restores = {
+        each.name for each in status.keyspaces if each.state == "being made" and each.name.startswith("restore-")
+    }
+    return [
+        each
+        for each in worst_first(status.findings)
+        if kind_of(each).blocks_wait
+        and not (ignores_full and each.code in ABOUT_ROOM)
+        and not (ignores_restores and each.code == "keyspace_changing" and each.subject in restores)
     ]
-    return msgspec.structs.replace(status, keyspaces=keyspaces)
 
 
-def _unready(status: Status) -> Iterator[str]:
-    """Yield the reasons why a cluster is not ready."""
-    if status.store_problem:
-        yield status.store_problem
-    for node in status.nodes:
-        if node.state not in ("serving", "removed"):
-            yield f"Node {node.name} is {node.state}."
-    for process in status.processes:
-        if process.state != "serving":
-            yield f"{process.name} does not serve: {process.state}."
-    if not any(process.role == "router" for process in status.processes):
-        yield "No router has started."
-    if status.placing:
-        yield "The first keyspace is not placed yet."
-    for job in status.jobs:
-        is_balancing = job.kind == "rebalance" and "by" in job.asked  # in a growing cluster, that never ends
-        if job.state != "paused" and not is_balancing:
-            yield f"Job {job.id} ({job.title}) is {job.state}. {job.problem}".rstrip()
-    for repair in status.repairs:
-        progress = progress_text(repair.bytes_done, repair.bytes_total, repair.bytes_s)
-        yield f"Node {repair.node} fetches {counted(repair.shards, 'shard')}: {progress}."
-    for each in status.keyspaces:
-        if each.state != "serving":
-            yield f"Keyspace {each.name} is {each.state}."
-        elif each.fully_replicated not in (None, each.shards):
-            yield f"Keyspace {each.name} has {each.fully_replicated} of {each.shards} shards fully replicated."
+def _not_ready(kind: type[ShardKVError], problem: str, hint: str, obstacles: list[Finding]) -> ShardKVError:
+    steps = [step for each in obstacles for step in each.steps]
+    return kind(problem, hint=hint, detail=msgspec.to_builtins({"findings": obstacles, "steps": steps}))

@@ -149,7 +149,7 @@ class Adoption:
                 is_replaced = each.name in self._host.router_services.values()
                 if each.role == "router" and each.address.startswith(SOCKET) and not is_replaced:
                     admin.forget(each.name)  # it was killed before it could sign off
-            admin.wait_ready(timeout=self._timeout_s, on_wait=self._on_wait)
+            admin.wait_ready(ignore_full=True, timeout=self._timeout_s, on_wait=self._on_wait)
 
     # Metadata
 
@@ -245,7 +245,7 @@ class Adoption:
 
     def _compare_replicas(self, admin: Admin) -> None:
         for _ in range(COMPARISONS_MAX):
-            admin.wait_ready(timeout=self._timeout_s, on_wait=self._on_wait)
+            admin.wait_ready(ignore_full=True, timeout=self._timeout_s, on_wait=self._on_wait)
             results = admin.verify(on_progress=lambda done, total: self._on_wait(f"Compared {done} of {total} shards."))
             unequal = [each for each in results if each.state != "equal"]
             if not unequal:

@@ -94,7 +94,9 @@ class MetadataRebuild:
         if not (outcome.lost or outcome.in_doubt or outcome.damaged):
             self._machine.report("The metadata is rebuilt. Waiting for the cluster ...")
             with admin_of(self._host) as admin:
-                admin.wait_ready(timeout=self._timeout_s, on_wait=services.progress(self._machine.report))
+                admin.wait_ready(
+                    ignore_full=True, timeout=self._timeout_s, on_wait=services.progress(self._machine.report)
+                )
         return outcome
 
     def _meet(self) -> list[Participant]:

@@ -426,7 +426,7 @@ class _Setup:
     def _wait(self, host: HostRecord) -> None:
         on_wait = services.progress(self._report, host.ports)
         with self._admin() as admin:
-            nodes = admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait).nodes
+            nodes = admin.wait_ready(ignore_full=True, timeout=self._request.timeout_s, on_wait=on_wait).nodes
             # A repair may have given the lost nodes' replicas to others.
             is_uneven = self._request.replaces and any(not node.replicas for node in nodes_at(nodes, host.address))
             is_last_founder = host.member and not (self._host.node or self._request.replaces)
@@ -436,4 +436,4 @@ class _Setup:
                 is_uneven = True
             if is_uneven and self._machine.will("rebalance the cluster"):
                 admin.rebalance()
-                admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait)
+                admin.wait_ready(ignore_full=True, timeout=self._request.timeout_s, on_wait=on_wait)

@@ -100,7 +100,9 @@ def wait_until_spare(machine: Machine, host: HostRecord, timeout_s: float) -> No
     with admin_of(host) as admin:
         try:
             services.restart(machine, stopped, verb="start")  # or the wait would be for this machine itself
-            status = admin.wait_safe(timeout=timeout_s, on_wait=services.progress(machine.report, stopped))
+            status = admin.wait_safe(
+                ignore_full=True, timeout=timeout_s, on_wait=services.progress(machine.report, stopped)
+            )
         except (DeadlineExceeded, InvalidArgument, LaunchError) as error:
             raise type(error)(f"Nothing was restarted. {error}", hint="To restart anyway, pass --force.") from error
     if single := [each.name for each in status.keyspaces if each.replicas == 1]:
@@ -139,7 +141,7 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
         )
     with admin_of(host) as admin:
         wait = admin.wait_ready if force else admin.wait_safe
-        wait(timeout=timeout_s, on_wait=services.progress(machine.report, host.ports))
+        wait(ignore_full=True, timeout=timeout_s, on_wait=services.progress(machine.report, host.ports))
         _check_releases(admin, host, timeout_s)
 
 

@@ -14,12 +14,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from shardkv.base.data_directory import LAUNCHER_LOCK, is_locked
 from shardkv.control.commands.commands import (
     ADMIN_COMMANDS,
     NEED_REPORTS,
@@ -43,14 +41,14 @@ from shardkv.control.status.describe import (
     describe_nodes,
     describe_shards,
     describe_status,
-    with_advice,
 )
+from shardkv.control.status.diagnosis import diagnosed, with_findings
+from shardkv.control.status.findings import coded
 from shardkv.control.status.old_access_uses import uses_text
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.role_status import with_role
 from shardkv.control.status.secret_change import secret_warnings
 from shardkv.control.status.status import Compaction, Process, ProcessRole, Status
-from shardkv.control.status.verdict import NO_LAUNCHER
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, follow_done, follow_ended, restore_document
@@ -58,6 +56,7 @@ from shardkv.metadata.meta_addresses import registered_metas, registered_version
 from shardkv.metadata.monitoring import (
     last_backup,
     last_followed,
+    launcher_report,
     old_access_report,
     refused_scripts,
     script_warnings,
@@ -68,7 +67,6 @@ from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.metrics import Pressure
 from shardkv.topology.documents import METAS, READ_ONLY_KEY, ROUTERS, USERS, NodeDocument
-from shardkv.topology.remedies import Advice
 from shardkv.topology.role import StandbySummary
 from shardkv.topology.view import Topology
 from shardkv.transport.single_call import call_once
@@ -93,12 +91,6 @@ _DATA_COMMANDS = {command: name for name, command in (ADMIN_COMMANDS | USER_COMM
 
 Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 """Converts arguments to a reply. May raise any ShardKVError, which is returned to the client."""
-
-
-def _lacks_launcher(data_dir: Path | None) -> bool:
-    """Return whether `data_dir`, that of a metadata process, is in a cluster of `cluster up` without a launcher."""
-    lock = data_dir and data_dir.parent / LAUNCHER_LOCK
-    return lock is not None and os.path.exists(lock) and not is_locked(lock)
 
 
 class AdminHandlers:
@@ -346,7 +338,7 @@ class AdminHandlers:
         if paused_s >= STARVED_S and has_silent_peers(status):
             self._reports.forget_silence()
             status = without_blame(status, self._me().name, paused_s)
-        return {"status": status}
+        return {"status": diagnosed(status, wall_ms())}
 
     async def _describe_status(self, *, fresh: bool) -> Status:
         """If the store is unreachable, the status is based on the last known topology."""
@@ -370,23 +362,25 @@ class AdminHandlers:
             processes,
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,
+            launcher=None if topology.by_host_up else launcher_report(self._service.data_dir),
         )
         for node in status.nodes:
             if node.state == "serving" and (report := last_reports[node.name].report) and report.pressure:
                 pressures[node.name] = report.pressure
         problems = self._access.certificate_problems
+        secrets = secret_warnings(self._access.secret_ids, self._access.secret_problems, by_host_up=topology.by_host_up)
         warnings = [
-            *reload_warnings(problems),
-            *expiry_warnings(certificates, wall_ms() / 1000, renewal_of(topology)),
-            *secret_warnings(self._access.secret_ids, self._access.secret_problems, by_host_up=topology.by_host_up),
-            *script_warnings(refused),
+            *coded("certificate_not_loaded", reload_warnings(problems)),
+            *coded("certificate_expiring", expiry_warnings(certificates, wall_ms() / 1000, renewal_of(topology))),
+            *coded("secret_changing", secrets),
+            *coded("scripts_refused", script_warnings(refused)),
             *(
-                " ".join(finding)
+                each
                 for name, pressure in sorted(pressures.items())
-                for finding in pressure_findings("node" if name in topology.nodes else "router", name, pressure)
+                for each in pressure_findings("node" if name in topology.nodes else "router", name, pressure)
             ),
         ]
-        status = with_advice(status, [Advice(text) for text in warnings])
+        status = with_findings(status, [*status.findings, *warnings])
         status = msgspec.structs.replace(
             status,
             certificates=certificates,
@@ -395,18 +389,14 @@ class AdminHandlers:
             refused_scripts=refused,
             pressure=pressures,
         )
-        if not topology.by_host_up and _lacks_launcher(self._service.data_dir):
-            remedy = Advice(f"{NO_LAUNCHER} Run `shardkv cluster restart launcher`.")
-            status = with_advice(msgspec.structs.replace(status, lacks_launcher=True), [remedy])
         status = with_role(status, topology.role, summary, wall_ms())
         if old_access is not None:
             status = msgspec.structs.replace(
-                status,
-                notes=[*status.notes, uses_text(old_access, wall_ms())],
+                with_findings(status, [*status.findings, *coded("note", [uses_text(old_access, wall_ms())])]),
                 old_access_uses=old_access.uses,
                 old_access_since_ms=old_access.since_ms,
             )
-        status = with_advice(status, loss_advice(topology))
+        status = with_findings(status, [*status.findings, *coded("data_lost", loss_advice(topology))])
         status = msgspec.structs.replace(status, followed=last_followed(self._view))
         return msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))
 

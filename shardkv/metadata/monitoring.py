@@ -1,11 +1,16 @@
 """What a metadata process or a router gathers for monitoring: slow requests, refused scripts, and the last backup."""
 
 import asyncio
+import os
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
+from shardkv.base.data_directory import LAUNCHER_LOCK, is_locked
 from shardkv.base.units import counted
+from shardkv.control.status.launcher_status import LauncherReport
 from shardkv.control.status.old_access_uses import OldAccessReport, combined
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.errors import ShardKVError, UnknownOperation
@@ -96,6 +101,21 @@ def script_warnings(refused: dict[str, int]) -> list[str]:
     if not refused:
         return []
     return [f"{', '.join(refused)} refused {counted(sum(refused.values()), 'Lua script')}. {SCRIPTS_OFF_ADVICE}"]
+
+
+def launcher_report(data_dir: Path | None) -> LauncherReport | None:
+    """Return the state of the launcher; None unless `cluster up` runs the metadata process in `data_dir`.
+
+    launcher/state.py describes the files. During an adoption, the launcher ends on purpose.
+    """
+    lock = data_dir and data_dir.parent / LAUNCHER_LOCK
+    if lock is None or not os.path.exists(lock) or os.path.exists(lock.with_name("adopted.json")):
+        return None
+    if not is_locked(lock):
+        return LauncherReport(is_running=False)
+    with suppress(OSError, msgspec.MsgspecError):  # the launcher itself reports trouble with this file
+        return msgspec.json.decode(lock.with_name("processes.json").read_bytes(), type=LauncherReport)
+    return LauncherReport()
 
 
 def last_backup(view: StoreView) -> LastBackupDocument | None:

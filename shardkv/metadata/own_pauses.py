@@ -6,10 +6,9 @@ Its timeouts also run while it is swapped out or waits for a CPU, so it can miss
 import asyncio
 from collections.abc import Awaitable
 
-from msgspec.structs import replace
-
+from shardkv.control.status.diagnosis import with_findings
+from shardkv.control.status.findings import finding
 from shardkv.control.status.status import Status
-from shardkv.topology.remedies import Advice
 
 TICK_S = 0.05
 STARVED_S = 0.5
@@ -46,5 +45,5 @@ def without_blame(status: Status, name: str, paused_s: float) -> Status:
         f"Metadata process {name} did not run for {paused_s:.1f} s while it checked the others, so those that seem not "
         "to answer may be healthy. Its machine is overloaded, or short of memory: relieve it, then ask again."
     )
-    remedies = [Advice(text), *(each for each in status.remedies if not each.steps)]
-    return replace(status, advice=[each.text for each in remedies], remedies=remedies)
+    kept = [each for each in status.findings if not each.steps]
+    return with_findings(status, [finding("metadata_overloaded", name, text), *kept])

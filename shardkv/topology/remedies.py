@@ -37,6 +37,9 @@ _WORDS = {
     "move_shard": "run `shardkv shard move {shard} {words}`",
     "set_replicas": "run `shardkv keyspace set {keyspace} --replicas {replicas}`",
     "drop_keyspace": "run `shardkv keyspace drop {keyspace}`",
+    "raise_size": "run `shardkv keyspace set {keyspace} --max-size SIZE`",
+    "start_launcher": "run `shardkv cluster restart launcher`",
+    "read_log": "read `shardkv cluster logs {words}`",
     "resume_job": "run `shardkv job resume {job}`",
     "cancel_job": "run `shardkv job cancel {job}`",
     "restore": "run your `backup restore` command",
@@ -59,7 +62,7 @@ if TYPE_CHECKING:
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
         "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
         "forget_loss", "enable_balance", "replace_machine", "grow_shards", "repair_store",
-        "remove_host", "rebuild_hosts",
+        "remove_host", "rebuild_hosts", "raise_size", "start_launcher", "read_log",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
@@ -87,6 +90,8 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     - `enable_balance`: Run `cluster settings auto_balance=true`.
     - `grow_shards`: Run `cluster settings split_node_parts=64`.
     - `move_shard`, `set_replicas`, `drop_keyspace`: Run `shard move`, `keyspace set` or `keyspace drop`.
+    - `raise_size`: Run `keyspace set` with a larger `--max-size`.
+    - `start_launcher`, `read_log`: Run `cluster restart launcher`, or `cluster logs` for the process in `names`.
     - `resume_job`, `cancel_job`: Run `job resume` or `job cancel`.
     - `restore`, `restore_lost`, `forget_loss`: Run `backup restore`, `backup restore --lost` or `cluster forget-loss`.
     - `rebuild`: Stop the cluster, and run `meta rebuild` with `--accept-data-loss` for each of `names`.

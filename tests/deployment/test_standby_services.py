@@ -52,7 +52,7 @@ def test_the_alerts_fire(tmp_path):
     roles = {"well": "standby", "late": "standby", "empty": "standby", "old": "superseded", "new": "writable"}
     series = {f'shardkv_role{{job="{job}",role="{role}"}}': "1x70" for job, role in roles.items()}
     series |= {'shardkv_standby_lag_seconds{job="well"}': "2x70", 'shardkv_standby_lag_seconds{job="late"}': "61x70"}
-    series['shardkv_verdict{job="old",state="refusing writes"}'] = "1x70"
+    series['shardkv_finding{job="old",code="superseded",severity="refusing writes"}'] = "1x70"
     of_standbys = "standby_lag_unknown", "standby_expired_early", "standby_paused"
     for metric in (*of_standbys, "last_backup_damaged", "other_writable_sites", "untold_sources"):
         series |= {f'shardkv_{metric}{{job="well"}}': "0x70", f'shardkv_{metric}{{job="{metric}"}}': "1x70"}

@@ -117,7 +117,7 @@ class SimulatedSite:
     def come_back(self):
         self.faults.heal()
         self.faults = Faults(self.cluster)
-        self.admin.wait_ready(timeout=30)
+        self.admin.wait_ready(timeout=30, ignore_full=True)
 
     def restart(self, while_down=lambda: None):
         """Kill and start all servers, but neither `follow` nor `run`. Return the result of `while_down`."""

@@ -60,10 +60,10 @@ def total(text, name, **labels):
 
 
 @contextmanager
-def web_world(directory, *options):
+def web_world(directory, *options, config=""):
     """A `ClusterWorld` that was started with --web, and has a `web`."""
     port = free_port()
-    with cluster_world(directory, "--web", "--web-port", str(port), *options) as world:
+    with cluster_world(directory, "--web", "--web-port", str(port), *options, config=config) as world:
         world.web = Web(port)
         assert world.address_of("web") == world.web.url
         yield world

@@ -59,7 +59,7 @@ class SizeAdmission:
         """Whether writes wait because `total` lacks a shard that is about to be counted."""
         self._reserve_used = 0
         self._refused_bytes = 0
-        """The growth of the last refused write, until a write adds bytes."""
+        """The growth of the last refused write, until a write adds bytes on any node."""
         self._waiting: list[_HeldWrite] = []
         self._waiting_keys: set[bytes] = set()
         self._alarm = Alarm(self._refuse_late)
@@ -80,8 +80,8 @@ class SizeAdmission:
 
     @property
     def is_full(self) -> bool:
-        """Whether the last write that needed room was refused, and would be again."""
-        return self._refused_bytes > 0 and self.may_refuse(self._refused_bytes)
+        """Whether no byte fits, or the last write that needed room was refused, and would be again."""
+        return self.may_refuse(max(1, self._refused_bytes))
 
     @property
     def has_waiters(self) -> bool:
@@ -102,6 +102,8 @@ class SizeAdmission:
     def set_total(self, total: int) -> None:
         """What has left other shards, or has expired, refills the reserve too."""
         freed = max(0, self.total - total)
+        if total > self.total:
+            self._refused_bytes = 0
         self.total = total
         self._use_reserve(-freed)
 
@@ -124,7 +126,8 @@ class SizeAdmission:
         reserve_bytes = max(self.step_bytes, RESERVE_BYTES_MIN) - self._reserve_used - admitted_bytes
         if growth.deletes and growth.bytes <= reserve_bytes:
             return None
-        self._refused_bytes = growth.bytes
+        if growth.bytes <= max_bytes:  # a larger one would not fit into the empty keyspace either
+            self._refused_bytes = growth.bytes
         return self._full(growth)
 
     def _full(self, growth: Growth) -> KeyspaceFull:

@@ -42,7 +42,7 @@ from shardkv.servers.server_command import config_option, durability_option, ins
 lazy from shardkv.admin import Admin
 lazy from shardkv.admin.switches import set_switch
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
-lazy from shardkv.cli.admin.cluster_status import cluster_text, launcher_problems, seen_by_meta, seen_by_router, serves
+lazy from shardkv.cli.admin.cluster_status import cluster_text, seen_by_router, serves, with_diagnosis
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory, is_default_cluster
 lazy from shardkv.launcher.detached import run_detached, stay_detached
 lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
@@ -332,9 +332,12 @@ def status(
     - refusing writes: a keyspace is full, or the cluster was made read-only, and is no standby.
 
     - degraded: a process, the launcher or a member of etcd is not ready, a shard is not fully replicated, a disk is
-    full or slow, or data is damaged.
+    full or slow, data is damaged, or the removal of a node has failed.
 
-    - serving: none of these. There may still be advice, such as for a slow node.
+    - serving: none of these. There may still be warnings, such as for a slow node.
+
+    The verdict is the worst severity in `cluster.findings`; docs/monitoring.md lists their codes. If no metadata
+    process of a local cluster answers, `cluster` is null, and `findings` is at the top.
 
     # Columns of the status
 
@@ -403,12 +406,7 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
     layout = _layout(data_dir, config_file)[1]
     if is_adopted(layout.cluster_file):
         return {"cluster": seen_by_router(_watched_routers(ctx, None, str(layout.directory)))}
-    report = cluster_status(layout)
-    is_stopped = report["state"] == "stopped"
-    report["cluster"] = None if is_stopped else seen_by_meta(report["meta_address"], launcher_problems(report))
-    if report["state"] == "serving" and not serves(report):
-        report["state"] = "degraded"
-    return report
+    return with_diagnosis(cluster_status(layout))
 
 
 def _watched_routers(ctx: click.Context, router: str | None, data_dir: str | None) -> str:

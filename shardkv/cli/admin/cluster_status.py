@@ -3,9 +3,10 @@
 import os
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from shardkv.base.this_machine import for_sudo, is_host
@@ -17,12 +18,13 @@ from shardkv.cli.screen import fitted, rows_on
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.metrics import duration_text
 lazy from shardkv import Client
-lazy from shardkv.admin import Admin, Node, Status, Step
+lazy from shardkv.admin import Admin, Finding, Node, Status, Step
 lazy from shardkv.cli.options import with_secret
-lazy from shardkv.control.status.advice import WITHOUT_METADATA
+lazy from shardkv.control.status.diagnosis import diagnosed, metadata_down
+lazy from shardkv.control.status.findings import WORST_FIRST, finding
+lazy from shardkv.control.status.launcher_status import LaunchedProcess, LauncherReport, launcher_findings
 lazy from shardkv.control.status.machine_status import one_copy_text
-lazy from shardkv.control.status.verdict import NO_LAUNCHER, verdict_of
-lazy from shardkv.topology.remedies import advice
+lazy from shardkv.control.status.verdict import verdict_of
 
 SERVING = "serving"
 TIMEOUT_S = 6.0
@@ -47,29 +49,34 @@ VERDICTS = {
 }
 
 
-def seen_by_meta(address: str, problems: Sequence[str] = ()) -> dict[str, Any] | None:
-    """Return `Admin.status` as plain data, or None if no metadata process answers. `problems`: as for `judged`."""
-    with Admin(address, timeout=TIMEOUT_S) as admin:
-        try:
-            return judged(admin.status(), problems)
-        except ShardKVError:
-            return None
+def with_diagnosis(status: dict[str, Any]) -> dict[str, Any]:
+    """Add `cluster` to the status of a launcher's processes. If no metadata process answers, add `findings` too."""
+    if status["state"] == "stopped":
+        return status | {"cluster": None}
+    observed = [*_launcher_findings(status)]
+    try:
+        with Admin(status["meta_address"], timeout=TIMEOUT_S) as admin:
+            cluster = judged(admin.status(), observed)
+    except ShardKVError:
+        return status | {"state": "degraded", "cluster": None, "findings": plain([*observed, metadata_down()])}
+    state = status["state"] if cluster["verdict"]["state"] == SERVING else "degraded"
+    return status | {"state": state, "cluster": cluster}
 
 
-def judged(status: Status, problems: Sequence[str] = ()) -> dict[str, Any]:
-    """Return a status as plain data, with its verdict. `problems`: faults that the metadata process may not see."""
-    return {**plain(status), "verdict": plain(verdict_of(status, problems))}
+def judged(status: Status, observed: Sequence[Finding] = ()) -> dict[str, Any]:
+    """Return a status as plain data, with its verdict. `observed`: findings that the metadata process may not have."""
+    status = diagnosed(status, round(1000 * time.time()), observed)
+    return {**plain(status), "verdict": plain(verdict_of(status.findings))}
 
 
-def launcher_problems(status: dict[str, Any]) -> list[str]:
-    """Return the faults in the status of a launcher's processes."""
-    problems = [] if status["launcher_pid"] or status["launched_elsewhere"] else [NO_LAUNCHER]
+def _launcher_findings(status: dict[str, Any]) -> Iterator[Finding]:
+    processes = msgspec.convert(status["processes"], list[LaunchedProcess])
+    yield from launcher_findings(
+        LauncherReport(processes, bool(status["launcher_pid"] or status["launched_elsewhere"]))
+    )
     for process in status["processes"]:
-        if process["state"] == "crash loop":
-            problems.append(f"{process['name']} keeps crashing.")
-        elif process["role"] == "web" and process["state"] != SERVING:
-            problems.append("The status page does not answer.")
-    return problems
+        if process["role"] == "web" and process["state"] not in (SERVING, "crash loop", "failed"):
+            yield finding("page_down", "web", "The status page does not answer. Run `shardkv cluster restart web`.")
 
 
 def seen_by_router(address: str) -> dict[str, Any]:
@@ -105,24 +112,14 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> Status:
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
     # The router does not know their desired state.
     nodes = [Node(each, "serving", "-", shards=owners.count(each)) for each in router_status["nodes"]]  # type: ignore[arg-type]
-    name = router_status["router"]["name"]
-    remedy = advice(
-        f"No metadata process answers {name}: {problem} {WITHOUT_METADATA} ",
-        Step("start"),
-        " the metadata processes; those that run wait for their store: see that etcd serves.",
-    )
-    if is_host():
-        start = " Run `systemctl start shardkv-etcd` on each peer; `shardkv host check` names obstacles."
-        remedy = advice(remedy, start, " If most members have lost their data, ", Step("rebuild_hosts"), ".")
     return Status(
         router_status["cluster_id"],
         router_status["revision"],
         nodes,
         keyspaces=[],
         jobs=[],
-        advice=[remedy.text],
-        remedies=[remedy],
-        seen_by=name,
+        findings=[metadata_down(on_host=is_host())],
+        seen_by=router_status["router"]["name"],
         store_problem=problem,
     )
 
@@ -130,13 +127,15 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> Status:
 def _with_unreached(status: Status, router_status: dict[str, Any]) -> dict[str, Any]:
     """Mark nodes that a router cannot reach, although others may reach them. Returns plain data, with the verdict."""
     name = router_status["router"]["name"]
-    nodes, remedies = [], []
+    nodes, observed = [], []
     for node in status.nodes:
         seen = router_status["nodes"].get(node.name, {"up": True})
         if node.state == SERVING and not seen["up"]:
             node = replace(node, state=f"not reached by {name}")
-            remedies.append(
-                advice(
+            observed.append(
+                finding(
+                    "node_unreached",
+                    node.name,
                     f"Node {node.name} is not reached by {name}: {seen['problem']} Clients of {name} do not reach its "
                     "shards: see that it runs, and ",
                     Step("connect", [node.name]),
@@ -144,9 +143,7 @@ def _with_unreached(status: Status, router_status: dict[str, Any]) -> dict[str, 
                 )
             )
         nodes.append(node)
-    texts = [*status.advice, *(each.text for each in remedies)]
-    status = replace(status, nodes=nodes, advice=texts, remedies=[*status.remedies, *remedies])
-    return judged(status, ["A router does not reach all nodes."] if remedies else [])
+    return judged(replace(status, nodes=nodes), observed)
 
 
 def serves(status: dict[str, Any]) -> bool:
@@ -202,14 +199,14 @@ def _summary(status: dict[str, Any]) -> list[str]:
 
 
 def _paragraphs(status: dict[str, Any], first: list[str]) -> list[str]:
-    """Add the work in progress and the advice to the first paragraphs."""
+    """Add the work in progress and the findings to the first paragraphs."""
     cluster, parts = status["cluster"], [*first]
+    findings = sorted((cluster or status).get("findings", ()), key=lambda each: WORST_FIRST.index(each["severity"]))
+    parts += [each["text"] for each in findings if each["severity"] == "note"]
     if cluster is not None:
-        parts += [*cluster.get("notes", ()), *_jobs(cluster), *_repairs(cluster)]
-        parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
-    hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
-    if cluster is None and hung:  # no metadata process gives advice
-        parts.append(f"What to do next:\n  {hung[0]} does not answer. Run `shardkv cluster restart {hung[0]}`.")
+        parts += [*_jobs(cluster), *_repairs(cluster), *backup_lines(cluster, time.time())]
+    if problems := [each["text"] for each in findings if each["severity"] not in ("progress", "note")]:
+        parts.append("\n  ".join(["What to do next:", *problems]))
     return [*map(for_sudo, parts)]
 
 
@@ -453,20 +450,3 @@ def _progress(work: dict[str, Any]) -> tuple[str, ...]:
     done, total = work["bytes_done"], work["bytes_total"]
     rate = f"{size_text(work['bytes_s'])}/s"
     return f"{size_text(done)} of {size_text(total)}", rate, size_text(total - done), time_text(work["eta_s"])
-
-
-def _advice(cluster: dict[str, Any]) -> list[str]:
-    slow = [
-        f"Node {node['name']} is slow. {node['slow']} `shardkv cluster slow` shows where the time goes."
-        for node in cluster["nodes"]
-        if node["slow"]
-    ]
-    in_doubt = [
-        f"Node {node['name']} has held {counted(node['locks_in_doubt'], 'lock')} of transactions for up to "
-        f"{time_text(node['in_doubt_s'])}. The locked keys are unavailable until each commit is decided, which needs "
-        "its other shards: start missing nodes, and check the network and disks of the others."
-        for node in cluster["nodes"]
-        if node.get("locks_in_doubt")
-    ]
-    lines = "\n".join(f"  {line}" for line in [*cluster["advice"], *in_doubt, *slow])
-    return [f"What to do next:\n{lines}"] if lines else []

@@ -115,14 +115,25 @@ def confirm_clocks(ttl_cut_ms: int, *, yes: bool) -> None:
 @click.command(short_help="Wait until the cluster is healthy and idle.")
 @router_options
 @click.option("--timeout", type=SECONDS, default=600.0, metavar="SECONDS", help="How long to wait.")
-@click.option("--ignore-restores", is_flag=True, help="Do not wait for the temporary keyspaces of a restore.")
+@click.option("--ignore-full", is_flag=True, help="Accept full keyspaces and disks, as for a backup or a restart.")
+@click.option(
+    "--ignore-restores", is_flag=True, help="The same, and do not wait for the temporary keyspaces of a restore."
+)
 @click.option("--safe", is_flag=True, help="Also wait until the cluster survives the loss of any one machine.")
 @json_option("Print the cluster's status as JSON.")
 @click.pass_context
 def wait(
-    ctx: click.Context, router: str | None, data_dir: str | None, timeout: float, *, safe: bool, ignore_restores: bool
+    ctx: click.Context,
+    router: str | None,
+    data_dir: str | None,
+    timeout: float,
+    *,
+    safe: bool,
+    ignore_full: bool,
+    ignore_restores: bool,
 ) -> None:
-    """Wait until every process serves, every replica is in sync and no job runs. Exits with 3 after the timeout.
+    """Wait until every process serves, every replica is in sync and no job runs. Exits with 3 after the timeout, and
+    at once if a keyspace is full.
 
     Pass --safe before you stop a machine. It names keyspaces with one copy, but does not wait for them. If only you can
     make the cluster safe, it says how, and exits with 2.
@@ -130,7 +141,10 @@ def wait(
     \b
     Example:
       shardkv cluster wait --timeout 60
-      shardkv cluster wait --safe
+      shardkv cluster wait --safe --ignore-full
+    \f
+    A cluster is not ready while the removal of a node has failed or is paused, or while its launcher is gone. A
+    standby is ready, and so is a cluster whose writes were stopped. docs/monitoring.md lists all that it waits for.
     """
     if safe and ignore_restores:
         raise click.UsageError("--safe waits for all keyspaces, so it takes no --ignore-restores.")
@@ -144,8 +158,11 @@ def wait(
 
     with Admin(router_address(ctx, router, data_dir)) as admin:
         wait_for = admin.wait_safe if safe else partial(admin.wait_ready, ignore_restores=ignore_restores)
-        status = plain(wait_for(timeout=timeout, on_wait=on_wait))
+        status = plain(wait_for(timeout=timeout, on_wait=on_wait, ignore_full=ignore_full))
     verdict = f"\n{machine_verdict(status['machine_survival'])}" if safe else ""
+    for each in status["findings"]:
+        if each["severity"] in ("refusing writes", "degraded"):  # `cluster status` exits with 3 for these
+            click.echo(f"Warning: {each['text']}", err=True)
     show(status, f"The cluster is ready.{verdict}")
 
 

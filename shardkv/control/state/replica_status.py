@@ -130,12 +130,7 @@ def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advi
     return None
 
 
-def replica_advice(cluster: ClusterState) -> list[Advice]:
-    no_room = room_problem(cluster, (shard for shard in cluster.topology.shards.values() if not shard.dropped))
-    return [*_outage_advice(cluster), *filter(None, [no_room]), *_drift_advice(cluster), *_keyspace_advice(cluster)]
-
-
-def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
+def outage_advice(cluster: ClusterState) -> Iterator[Advice]:
     """Advice about shards with too few replicas to be served, grouped by the nodes that they miss."""
     outages: dict[tuple[bool, tuple[str, ...]], list[int]] = {}
     unheard = witnesses(cluster).keys()
@@ -163,7 +158,7 @@ def _outage_advice(cluster: ClusterState) -> Iterator[Advice]:
             )
 
 
-def _drift_advice(cluster: ClusterState) -> Iterator[Advice]:
+def drift_advice(cluster: ClusterState) -> Iterator[Advice]:
     reports = [last.report for last in cluster.last_reports.values() if last.report is not None]
     ahead = {peer: ms for report in reports for peer, ms in report.replication.clocks.items() if ms > 0}
     for peer, ms in sorted(ahead.items()):
@@ -197,7 +192,7 @@ def _clock_remedy(cluster: ClusterState, node: str) -> Part:
     )
 
 
-def _keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
+def keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
     topology = cluster.topology
     changing = {job.args.get("keyspace") for job in topology.jobs.values() if job.state in ACTIVE}
     spread = Spread(cluster.sites, cluster.available_nodes())

@@ -1,12 +1,14 @@
-"""The status of a cluster as `Admin` returns it, and the advice in it.
+"""The status of a cluster as `Admin` returns it, and the findings in it.
 
     status                      the result classes, such as `Status` and `Node`
     describe                    builds them from a `ClusterState`
-    verdict                     whether the cluster serves
+    findings                    `Finding`, and for each code its severity and whether `cluster wait` blocks on it
+    advice                      the findings that need the `ClusterState`
+    diagnosis                   the findings that the other fields of a status show; every reader runs these checks too
+    verdict                     the worst severity, with its reason
     job_progress, repairs       the bytes, rate and time left of a job, and of a node that fetches its shards again
-    advice                      each problem, with what to do about it
     copy_advice, balance_advice, certificate_expiry, disk_advice, growth_advice, link_advice, machine_advice,
-    damage_advice, log_notes, repair_advice, slow_nodes, stalled_follow, zone_status,
+    damage_advice, log_notes, repair_advice, slow_nodes, backup_findings, launcher_status, zone_status,
     absent_machines, secret_change, shard_count_advice, slowdown_notes, hash_scan_notes
                                 one subject of advice each
     machine_names, machine_status
@@ -21,6 +23,9 @@
 
 Invariants: the result classes are public, and are sent as maps between releases. So a new field needs a default, and no
 field is removed. Advice names a step that works: the operator of the simulation follows it.
+The status, the page, `cluster wait` and the alerts judge a cluster only by its findings.
+
+To add a finding, enter its code in findings.py and docs/monitoring.md, and create it in advice.py or diagnosis.py.
 
 To add a field to the status:
 

@@ -1,4 +1,4 @@
-"""The advice in the status of a cluster: each problem, with what to do about it."""
+"""The problems that only a metadata process can find, each with what to do about it, in the order to try them."""
 
 from collections.abc import Iterator, Sequence
 
@@ -9,14 +9,25 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.keyspaces import may_be_launched
 from shardkv.control.state.links import witnesses
-from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
+from shardkv.control.state.replica_status import (
+    drift_advice,
+    has_user_data,
+    keyspace_advice,
+    listed,
+    only_copies,
+    outage_advice,
+    room_problem,
+)
 from shardkv.control.status.absent_machines import absent_machine_advice, absent_machines
 from shardkv.control.status.balance_advice import balance_advice
-from shardkv.control.status.copy_advice import copy_advice
-from shardkv.control.status.damage_advice import damage_advice
+from shardkv.control.status.copy_advice import copy_findings
+from shardkv.control.status.damage_advice import damage_findings
+from shardkv.control.status.diagnosis import WITHOUT_METADATA, job_paused, removal_failed
 from shardkv.control.status.disk_advice import disk_advice
+from shardkv.control.status.findings import Finding, coded, finding
 from shardkv.control.status.growth_advice import growth_advice
-from shardkv.control.status.keyspace_sizes import size_advice
+from shardkv.control.status.keyspace_sizes import size_findings
+from shardkv.control.status.launcher_status import LauncherReport, launcher_findings
 from shardkv.control.status.link_advice import link_advice, unheard_advice
 from shardkv.control.status.machine_advice import peer_replacement, replacement, upgrade_advice
 from shardkv.control.status.machine_names import name_advice
@@ -24,14 +35,11 @@ from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of, node_addition
-lazy from shardkv.control.status.status import Job, Node, Process
-
-WITHOUT_METADATA = "No node can start, no shard can move or fail over, and a shard that needs an absent node is down."
+lazy from shardkv.control.status.status import Job, Node, Process, Status
 
 
-def advise(
-    cluster: ClusterState, nodes: list[Node], jobs: list[Job], processes: Sequence[Process], store_problem: str
-) -> list[Advice]:
+def advise(cluster: ClusterState, status: Status, launcher: LauncherReport | None) -> list[Finding]:
+    nodes, processes, store_problem = status.nodes, status.processes, status.store_problem
     machines = absent_machines(cluster, nodes, processes)
     covered = [each for machine in machines for each in (*machine.nodes, *machine.processes)]
     members = [process for process in processes if process.role == "etcd"]
@@ -39,30 +47,43 @@ def advise(
         covered += members  # none can be replaced without a majority
     held_back = sorted(name for name, last in cluster.last_reports.items() if last.waits_for_clock)
     covered += [node for node in nodes if node.name in held_back]
+    starting = [node for node in nodes if launcher is not None and launcher.starts(node)]
+    covered += starting
+    launched = [*launcher_findings(launcher)] if launcher is not None else []
+    crashing = {each.subject for each in launched if each.code == "crash_loop"}  # one more restart would not help
+    covered += [each for each in processes if each.name in crashing] + [each for each in nodes if each.name in crashing]
+    no_room = room_problem(cluster, (shard for shard in cluster.topology.shards.values() if not shard.dropped))
     return [
-        *_store_advice(cluster, store_problem, processes),
-        *map(Advice, sorted({process.alarm for process in processes if process.alarm})),
-        *_outdated_advice(nodes),
-        *(_process_advice(cluster, process) for process in processes if process.problem and process not in covered),
-        *_placement_advice(cluster),
-        *_held_back_advice(held_back),
-        *_clock_advice(cluster),
-        *damage_advice(cluster),
-        *copy_advice(cluster),
-        *link_advice(cluster),
-        *doubt_advice(cluster),
-        *replica_advice(cluster),
-        *name_advice(nodes),
-        *_restore_advice(cluster),
-        *(absent_machine_advice(cluster, machine) for machine in machines),
-        *(each for node in nodes if node not in covered for each in _node_advice(cluster, node)),
-        *repair_advice(cluster),
-        *_job_advice(jobs),
-        *disk_advice(cluster),
-        *size_advice(cluster),
-        *upgrade_advice(nodes, processes),
-        *balance_advice(cluster),
-        *growth_advice(cluster),
+        *(finding("store_unreachable", "", each) for each in _store_advice(cluster, store_problem, processes)),
+        *coded("store_alarm", sorted({process.alarm for process in processes if process.alarm})),
+        *(finding("store_outdated", "", each) for each in _outdated_advice(nodes)),
+        *launched,
+        *coded(
+            "process_down",
+            (_process_advice(cluster, each) for each in processes if each.problem and each not in covered),
+        ),
+        *coded("too_few_nodes", _placement_advice(cluster)),
+        *coded("start_held_back", _held_back_advice(held_back)),
+        *coded("clocks_differ", _clock_advice(cluster)),
+        *damage_findings(cluster),
+        *copy_findings(cluster),
+        *coded("link_broken", link_advice(cluster)),
+        *coded("shards_in_doubt", doubt_advice(cluster)),
+        *coded("too_few_replicas", outage_advice(cluster)),
+        *coded("no_room", filter(None, [no_room])),
+        *coded("clocks_differ", drift_advice(cluster)),
+        *coded("replicas_misplaced", keyspace_advice(cluster)),
+        *coded("machine_names", name_advice(nodes)),
+        *coded("restore_unfinished", _restore_advice(cluster)),
+        *(finding("machine_down", machine.name, absent_machine_advice(cluster, machine)) for machine in machines),
+        *(each for node in nodes if node not in covered for each in _node_findings(cluster, node)),
+        *(finding("node_starting", node.name, f"Node {node.name} is starting.") for node in starting),
+        *coded("repair_blocked", repair_advice(cluster)),
+        *_job_findings(status.jobs),
+        *coded("disk_nearly_full", disk_advice(cluster)),
+        *size_findings(status.keyspaces, is_writable=cluster.topology.role.is_writable),
+        *coded("upgrade_unfinished", upgrade_advice(nodes, processes)),
+        *coded("balance", [*balance_advice(cluster), *growth_advice(cluster)]),
     ]
 
 
@@ -164,26 +185,36 @@ def _held_back_advice(names: list[str]) -> Iterator[Advice]:
         )
 
 
-def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
+def _node_findings(cluster: ClusterState, node: Node) -> Iterator[Finding]:
     names = [node.name]
     if node.state == "not joined":
         where = f" on host {node.host}" if node.host else ""
         problem = f"Node {node.name} has not joined yet: "
-        yield advice(problem, Step("start", names), f"{where}, or ", _removal(cluster, node.name), ".")
+        yield finding(
+            "node_not_joined",
+            node.name,
+            problem,
+            Step("start", names),
+            f"{where}, or ",
+            _removal(cluster, node.name),
+            ".",
+        )
     elif node.state == "not answering":
         reached_by = witnesses(cluster).get(node.name)
-        yield unheard_advice(node.name, reached_by) if reached_by else _absent_advice(cluster, node)
+        absence = unheard_advice(node.name, reached_by) if reached_by else _absent_advice(cluster, node)
+        yield finding("node_down", node.name, absence)
     if node.wish == "draining" and not removals(cluster.topology, node.name):
-        problem = f"The removal of node {node.name} has failed, and it takes no new shards. To finish it, "
-        yield advice(problem, _removal(cluster, node.name), ".")
+        yield removal_failed(node.name, _removal(cluster, node.name))
     if node.missing:
-        yield advice(
+        yield finding(
+            "data_missing",
+            node.name,
             f"Node {node.name} has no data for {listed(node.missing)}, which it owns. ",
             (Step("restart", names), " with its original data directory. If that is lost, "),
             (Step("recover", names, destroys_only_copy=True), "."),
         )
     if node.kept and node.state == "serving":
-        yield from _kept_advice(cluster, node)
+        yield from (finding("data_kept", node.name, each) for each in _kept_advice(cluster, node))
 
 
 def _kept_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
@@ -278,9 +309,10 @@ def _restart_hint(node: Node) -> Advice:
     )
 
 
-def _job_advice(jobs: list[Job]) -> Iterator[Advice]:
+def _job_findings(jobs: list[Job]) -> Iterator[Finding]:
     for job in jobs:
         if job.state == "paused":
-            yield advice(f"Job {job.id} is paused. To resume it, ", Step("resume_job", job=job.id), ".")
+            yield job_paused(job)
         elif job.problem:
-            yield advice(f"Job {job.id} ({job.title}) is waiting: ", Advice(job.problem, job.steps))
+            waiting = f"Job {job.id} ({job.title}) is waiting: "
+            yield finding("job_waiting", str(job.id), waiting, Advice(job.problem, job.steps))

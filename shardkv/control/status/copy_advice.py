@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
+from shardkv.control.status.findings import Finding, coded, finding
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.topology.view import Topology
 
@@ -20,25 +21,35 @@ def disk_problem(report: NodeReport) -> str:
     return report.disk_full or sick or slow
 
 
-def copy_advice(cluster: ClusterState) -> Iterator[Advice]:
+def copy_findings(cluster: ClusterState) -> Iterator[Finding]:
     for name, last in sorted(cluster.last_reports.items()):
         if last.report is not None and cluster.is_up(name):
-            yield from _disk_advice(last.report, cluster.topology)
-            yield from _doubt_advice(last.report)
+            yield from _disk_findings(last.report, cluster.topology)
+            yield from coded("copy_in_doubt", _doubt_advice(last.report))
 
 
-def _disk_advice(report: NodeReport, topology: Topology) -> Iterator[Advice]:
+def _disk_findings(report: NodeReport, topology: Topology) -> Iterator[Finding]:
     name, problem = report.name, disk_problem(report)
     if report.disk_full:  # also set for a disk that fails
         other_way = "delete keys" if topology.role.is_writable else node_addition(topology)
-        yield advice(
+        yield finding(
+            "disk_full",
+            name,
             f"Node {name} refuses writes. {problem} If its disk is full, ",
             (Step("free_disk", [name]), ", or ", other_way, ". Otherwise check the disk."),
         )
     elif problem and report.replication.slow_sync_s:
-        yield advice(f"Node {name} has a slow disk. {problem} Check the disk, and what else uses it.")
+        yield finding(
+            "disk_slow", name, f"Node {name} has a slow disk. {problem} Check the disk, and what else uses it."
+        )
     elif problem:
-        yield advice(f"Node {name} had a problem with its disk a moment ago. {problem} ", Step("wait", [name]), ".")
+        yield finding(
+            "disk_slow",
+            name,
+            f"Node {name} had a problem with its disk a moment ago. {problem} ",
+            Step("wait", [name]),
+            ".",
+        )
 
 
 def _doubt_advice(report: NodeReport) -> Iterator[Advice]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
+from shardkv.control.status.findings import Finding, finding
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
 
@@ -16,14 +17,14 @@ def damaged_shards(cluster: ClusterState, node: str) -> list[ShardDocument]:
     return [shard for shard in shards if node in shard.isr and not shard.dropped]
 
 
-def damage_advice(cluster: ClusterState) -> Iterator[Advice]:
+def damage_findings(cluster: ClusterState) -> Iterator[Finding]:
     for node in sorted(cluster.last_reports):
         alike: dict[tuple[str, str], list[ShardDocument]] = defaultdict(list)
         for shard in damaged_shards(cluster, node):
             alike[shard.keyspace, _remedy(cluster, shard, node).text].append(shard)
         for (keyspace, _), shards in alike.items():
             problem = f"Node {node} has damaged data in {listed([each.id for each in shards])} of keyspace {keyspace}. "
-            yield advice(problem, _remedy(cluster, shards[0], node))
+            yield finding("data_damaged", node, problem, _remedy(cluster, shards[0], node))
 
 
 def _remedy(cluster: ClusterState, shard: ShardDocument, node: str) -> Advice:

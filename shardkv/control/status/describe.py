@@ -23,9 +23,12 @@ from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes, gathering_notes
 from shardkv.control.status.copy_advice import disk_problem
 from shardkv.control.status.damage_advice import damaged_shards
+from shardkv.control.status.diagnosis import with_findings
+from shardkv.control.status.findings import coded
 from shardkv.control.status.hash_scan_notes import hash_scan_notes
 from shardkv.control.status.job_progress import job_progress, resized_shards
 from shardkv.control.status.keyspace_sizes import size_fields
+from shardkv.control.status.launcher_status import LauncherReport
 from shardkv.control.status.link_advice import link_problems
 from shardkv.control.status.log_notes import log_notes
 from shardkv.control.status.machine_advice import old_access_notes
@@ -55,7 +58,6 @@ from shardkv.topology.documents import (
     Partition,
     ShardDocument,
 )
-from shardkv.topology.remedies import Advice
 
 # Jobs
 
@@ -236,13 +238,25 @@ def _node_state(*, up: bool, joined: bool, wish: str) -> NodeState:
 
 
 def describe_status(
-    cluster: ClusterState, processes: Sequence[Process] = (), *, seen_by: str = "", store_problem: str = ""
+    cluster: ClusterState,
+    processes: Sequence[Process] = (),
+    *,
+    seen_by: str = "",
+    store_problem: str = "",
+    launcher: LauncherReport | None = None,
 ) -> Status:
-    """Return the status of the cluster. See `Status` for the arguments."""
+    """Return the status of the cluster. `launcher`: None unless `cluster up` runs it. See `Status` for the others."""
     topology = cluster.topology
     nodes = describe_nodes(cluster)
     processes = with_zones(topology, processes)
     jobs = [describe_job(cluster, job) for _, job in sorted(topology.jobs.items()) if job.state not in ENDED]
+    starting = [node.name for node in nodes if launcher is not None and launcher.starts(node)]
+    jobs = [  # it is normal that a job waits for the node that it adds
+        msgspec.structs.replace(job, problem="", steps=[])
+        if job.kind == "add" and job.asked["node"] in starting
+        else job
+        for job in jobs
+    ]
     resized = {shard.id for job in topology.jobs.values() for shard in resized_shards(cluster, job)}
     ended = [job for job in topology.jobs.values() if job.state in ENDED]
     notable = [job for job in ended if job.state != "done" or "reason" not in job.args]
@@ -259,18 +273,7 @@ def describe_status(
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,
-        notes=[
-            *old_access_notes(topology),
-            *one_copy_notes(topology),
-            *repair_notes(cluster),
-            *log_notes(cluster),
-            *balance_notes(cluster),
-            *gathering_notes(topology),
-            *name_notes(nodes),
-            *slowdown_notes(cluster),
-            *hash_scan_notes(cluster),
-            *lease_notes(nodes, is_on=cluster.settings.read_leases),
-        ],
+        lacks_launcher=launcher is not None and not launcher.is_running,
         reads_depend_on_clocks=depends_on_clocks(nodes, is_on=cluster.settings.read_leases),
         primaries_gathered=cluster.is_gathered if cluster.settings.gather_primaries else None,
         pinned_shards=sorted(pinned_shards(topology)),
@@ -280,11 +283,21 @@ def describe_status(
         repairs=describe_repairs(cluster, resized),
         last_job=describe_job(cluster, max(notable, key=lambda job: job.ended_ms)) if notable else None,
     )
-    status = with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
+    notes = [
+        *repair_notes(cluster),
+        *log_notes(cluster),
+        *balance_notes(cluster),
+        *gathering_notes(topology),
+        *name_notes(nodes),
+        *slowdown_notes(cluster),
+        *hash_scan_notes(cluster),
+        *lease_notes(nodes, is_on=cluster.settings.read_leases),
+    ]
+    findings = [
+        *advise(cluster, status, launcher),
+        *coded("note", old_access_notes(topology)),
+        *coded("one_copy", one_copy_notes(topology)),
+        *coded("note", notes),
+    ]
+    status = with_findings(status, findings)
     return with_machines(status, copies_in_state(cluster), auto_balance=cluster.settings.auto_balance)
-
-
-def with_advice(status: Status, more: Sequence[Advice]) -> Status:
-    """Add advice to a status, as text and as data."""
-    texts = [*status.advice, *(each.text for each in more)]
-    return msgspec.structs.replace(status, advice=texts, remedies=[*status.remedies, *more])

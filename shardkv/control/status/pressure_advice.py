@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from shardkv.base.units import counted
+from shardkv.control.status.findings import Finding, finding
 from shardkv.metrics import DISK_STAGE, MEMORY_STAGE, Pressure
 
 _MORE_CAPACITY = {
@@ -15,8 +16,7 @@ _REMEDIES = {
 }
 
 
-def pressure_findings(role: str, name: str, pressure: Pressure | None) -> Iterator[tuple[str, str]]:
-    """Yield each problem of a process: a sentence that names it, and its details with the remedy."""
+def pressure_findings(role: str, name: str, pressure: Pressure | None) -> Iterator[Finding]:
     if pressure is None:
         return
     process = f"{role.capitalize()} {name}"
@@ -25,6 +25,7 @@ def pressure_findings(role: str, name: str, pressure: Pressure | None) -> Iterat
         requests = counted(sum(pressure.refused.values()), "request")
         remedy = _REMEDIES.get(stage) or _MORE_CAPACITY.get(role, "")
         kind = "large ones" if stage == MEMORY_STAGE else stage
-        yield f"{process} is overloaded.", f"It has just refused {requests}, mostly {kind}. {remedy}"
+        text = f"{process} is overloaded. It has just refused {requests}, mostly {kind}. {remedy}"
+        yield finding("overloaded", name, text)
     if pressure.memory_problem:
-        yield f"{process} is short of memory.", pressure.memory_problem
+        yield finding("short_of_memory", name, f"{process} is short of memory. {pressure.memory_problem}")

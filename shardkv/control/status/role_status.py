@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from shardkv.base.units import time_text
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
-from shardkv.control.status.describe import with_advice
+from shardkv.control.status.diagnosis import refusal_code, with_findings
+from shardkv.control.status.findings import Finding, finding
 from shardkv.control.status.status import SiteStatus, Status
-from shardkv.topology.remedies import Advice
 from shardkv.topology.role import EarlyExpiry, RoleDocument, StandbySummary
 from shardkv.topology.succession import IGNORED, SEEN, SIBLING, SUCCESSOR, Rival
 
@@ -26,7 +26,7 @@ _EVIDENCE = {
     "Both may take writes.",
 }
 
-Finding = tuple[str, str]
+Fact = tuple[str, str]
 """A fact, and its remedy. Without one, it is a note instead of a problem."""
 
 
@@ -37,12 +37,24 @@ def with_role(status: Status, role: RoleDocument, summary: StandbySummary | None
     site = _site(role, summary, now_ms)
     if role.is_switching and summary is not None and summary.has_source_yielded:  # each is a current standby
         text = "Neither this cluster nor its source takes writes. If `standby switch` was interrupted, repeat it here."
-        return with_advice(replace(status, site=replace(site, role="frozen")), [Advice(text)])
+        frozen = replace(status, site=replace(site, role="frozen"))
+        return with_findings(frozen, [*status.findings, finding("frozen", "", text)])
     findings = (
-        [_standby(site, now_ms), *_standby_risks(role, site, summary)] if role.is_standby else [*_other(role, site)]
+        [*_other(role, site)]
+        if not role.is_standby
+        else [_judged("standby_behind", *_standby(site, now_ms)), *_standby_risks(role, site, summary)]
     )
-    status = replace(status, site=site, notes=[*(fact for fact, remedy in findings if not remedy), *status.notes])
-    return with_advice(status, [Advice(f"{fact} {remedy}") for fact, remedy in findings if remedy])
+    notes = [each for each in findings if not each.is_problem]
+    problems = [each for each in findings if each.is_problem]
+    return with_findings(replace(status, site=site), [*notes, *status.findings, *problems])
+
+
+def _judged(code: str, fact: str, remedy: str) -> Finding:
+    return finding(code, "", f"{fact} {remedy}") if remedy else _note(fact)
+
+
+def _note(text: str) -> Finding:
+    return finding("note", "", text)
 
 
 def _site(role: RoleDocument, summary: StandbySummary | None, now_ms: int) -> SiteStatus:
@@ -81,7 +93,7 @@ def _active_rivals(role: RoleDocument) -> list[Rival]:
     return [] if role.is_rehearsal else [*{each.cluster_id: each for each in active}.values()]
 
 
-def _standby(site: SiteStatus, now_ms: int) -> Finding:
+def _standby(site: SiteStatus, now_ms: int) -> Fact:
     fact = f"This cluster is a read-only standby of cluster {site.peer}."
     if site.copying:
         fact += f" It is copying {_listed(site.copying)} from a backup."
@@ -109,36 +121,40 @@ def _standby(site: SiteStatus, now_ms: int) -> Finding:
 def _standby_risks(role: RoleDocument, site: SiteStatus, summary: StandbySummary | None) -> Iterator[Finding]:
     if role.is_rehearsal:
         command = "`shardkv standby promote --accept-rehearsal-writes`"
-        yield "It still has the writes of a rehearsal.", f"Repeat {command}. Otherwise, {_RECREATE}"
+        yield _judged(
+            "standby_at_risk", "It still has the writes of a rehearsal.", f"Repeat {command}. Otherwise, {_RECREATE}"
+        )
     if summary is None:
         return
     for rival in site.rivals:
-        yield (
+        yield _judged(
+            "two_writable_sites",
             f"Cluster {rival} was promoted in the place of this one, and both it and the source take writes.",
             "Run `shardkv standby stop-writes` on one of the two. If one is gone, run `shardkv standby dismiss` here.",
         )
     if summary.paused_for:
-        yield paused_finding(summary.paused_for)
+        yield _judged("standby_paused", *paused_finding(summary.paused_for))
     elif summary.is_held:
-        yield HELD, ""
+        yield _note(HELD)
     elif summary.upstream is not None and summary.upstream.state == "rehearsal":
-        yield "Its source is a rehearsal, so it has the writes of a test.", ""
+        yield _note("Its source is a rehearsal, so it has the writes of a test.")
     if summary.upstream is not None and summary.upstream.state == "frozen" and role.is_switching:
-        yield "Its source is frozen for a switch. If `standby switch` was interrupted, repeat it here.", ""
+        yield _note("Its source is frozen for a switch. If `standby switch` was interrupted, repeat it here.")
     if summary.unfollowed:
-        yield f"It does not get {_listed(summary.unfollowed)}, which `backup follow` leaves out at its source.", ""
+        yield _note(f"It does not get {_listed(summary.unfollowed)}, which `backup follow` leaves out at its source.")
     if summary.early is not None:
         fact, remedy = early_expiry_finding(summary.early)
-        yield (fact, remedy) if summary.early.is_proven else (f"{fact} {remedy}", "")
+        yield finding("standby_at_risk" if summary.early.is_proven else "note", "", f"{fact} {remedy}")
     if summary.upstream is not None and summary.upstream.state == "superseded":
-        yield (
+        yield _judged(
+            "standby_at_risk",
             f"Its source, cluster {summary.upstream.origins[-1].cluster_id}, has stopped taking writes.",
             "If another site takes them, run `shardkv standby create LOCATION --replace` with the location of that "
             "one. Otherwise run `shardkv standby promote` here, or see `shardkv cluster status` there.",
         )
 
 
-def paused_finding(reason: str) -> Finding:
+def paused_finding(reason: str) -> Fact:
     return (
         f"This standby has paused, and keeps the data that it had. {reason}",
         "To continue with this data, run `shardkv standby promote`. To delete it, and copy what the source has now, "
@@ -146,7 +162,7 @@ def paused_finding(reason: str) -> Finding:
     )
 
 
-def early_expiry_finding(early: EarlyExpiry) -> Finding:
+def early_expiry_finding(early: EarlyExpiry) -> Fact:
     """An expiry clock never goes back, so only empty data directories help (Y13)."""
     lead, names = time_text(early.lead_ms / 1000), _listed(early.keyspaces)
     remedy = (
@@ -163,18 +179,20 @@ def early_expiry_finding(early: EarlyExpiry) -> Finding:
 
 
 def _other(role: RoleDocument, site: SiteStatus) -> Iterator[Finding]:
+    code = refusal_code(site.role, site.peer)
     if role.is_stopped_by_hand:
-        yield role.refusal().message, f"To undo that, run `shardkv standby resume-writes`. Otherwise, {_RECREATE}"
+        remedy = f"To undo that, run `shardkv standby resume-writes`. Otherwise, {_RECREATE}"
+        yield _judged(code, role.refusal().message, remedy)
     elif role.state == "superseded":
         remedy = f"Move its programs there. Then {_RECREATE} If that cluster is not to take the writes, run {_REOPEN}."
-        yield role.refusal().message, remedy
+        yield _judged(code, role.refusal().message, remedy)
     elif role.state == "frozen":
         command = "`standby switch` on that cluster" if role.is_switching else "`standby create`"
         remedy = f"If {command} was interrupted, repeat it. To take writes here instead, run {_REOPEN}."
-        yield role.refusal().message, remedy
+        yield _judged(code, role.refusal().message, remedy)
     elif role.is_rehearsal:
         real = "If its source is lost, run `shardkv standby promote --accept-rehearsal-writes`."
-        yield f"This cluster was promoted as a rehearsal, and follows no source. {_RECREATE} {real}", ""
+        yield _note(f"This cluster was promoted as a rehearsal, and follows no source. {_RECREATE} {real}")
     else:
         yield from _second_sites(role, site)
 
@@ -183,13 +201,15 @@ def _second_sites(role: RoleDocument, site: SiteStatus) -> Iterator[Finding]:
     dismiss = "To dismiss this warning, run `shardkv standby dismiss`."
     for rival in _active_rivals(role):
         remedy = f"Nothing merges them. Run `shardkv standby stop-writes` on one of the two. {dismiss}"
-        yield _EVIDENCE.get(rival.evidence, _EVIDENCE[SEEN]).format(rival.cluster_id), remedy
+        fact = _EVIDENCE.get(rival.evidence, _EVIDENCE[SEEN]).format(rival.cluster_id)
+        yield _judged("two_writable_sites", fact, remedy)
     claim = role.promotion
     for source in [] if claim is None or claim.is_dismissed else sorted({*claim.unseen} - {*site.untold, *site.rivals}):
         fact = f"This cluster has replaced cluster {source}, which has not been seen to stop."
-        yield f"{fact} If that runs without its `backup follow`, it takes writes. {dismiss}", ""
+        yield _note(f"{fact} If that runs without its `backup follow`, it takes writes. {dismiss}")
     for source in site.untold:
-        yield (
+        yield _judged(
+            "source_not_told",
             f"This cluster was promoted, but cluster {source} was not told to stop, and may still take writes.",
             f"Once its location works, repeat `shardkv standby promote`. {dismiss}",
         )

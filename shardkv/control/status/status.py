@@ -14,6 +14,7 @@ from shardkv.control.state.replica_status import (
     Behind,
     ReplicaStatus,
 )
+from shardkv.control.status.findings import Finding
 from shardkv.control.status.machine_status import MachineSurvival
 from shardkv.control.status.old_access_uses import OldAccessUse
 from shardkv.control.status.open_snapshots import SnapshotStatus
@@ -415,6 +416,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether `cluster up` has started the cluster, and its launcher is gone, so that nothing is restarted."""
     last_job: Job | None = None
     """The job that has ended last, apart from automatic ones that succeeded."""
+    findings: list[Finding] = []
+    """All problems, work in progress and notes. The verdict, `advice`, `remedies` and `notes` derive from them."""
 
 
 Settings = ControllerSettings

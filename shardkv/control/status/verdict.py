@@ -1,20 +1,34 @@
-"""Whether a cluster serves. `cluster status`, the status page and the metric `verdict` all take it from here. Pure.
+"""The verdict on a cluster: the worst severity among its findings, with the reason in a few words. Pure.
 
 Invariant: the verdict is about what the cluster does now. What only needs attention soon, such as a slow node or a
-certificate that expires, is advice.
+certificate that expires, is a warning.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
 
-from shardkv.base.units import counted
-from shardkv.control.status.status import Keyspace, Status
+from shardkv.control.status.findings import Finding
 
 VerdictState = Literal["serving", "degraded", "refusing writes", "outage"]
 
-NO_LAUNCHER = "The launcher is not running, so nothing is restarted."
+_REFUSALS = {
+    "superseded": "its standby was promoted",
+    "writes_stopped": "an operator has stopped them",
+    "frozen": "it is frozen for a standby",
+}
+_FAULTS = {
+    "launcher_down": "The launcher is not running, so nothing is restarted.",
+    "crash_loop": "{} keeps crashing.",
+    "page_down": "The status page does not answer.",
+    "node_unreached": "A router does not reach all nodes.",
+    "disk_full": "A disk is full or slow.",
+    "disk_slow": "A disk is full or slow.",
+    "data_damaged": "A node has damaged data.",
+    "removal_failed": "The removal of {} has failed.",
+}
+"""The faults that the table of the processes does not show."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -24,53 +38,32 @@ class Verdict(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-def verdict_of(status: Status, problems: Sequence[str] = ()) -> Verdict:
-    """Judge a status. `problems`: sentences on faults that only the caller can see."""
-    keyspaces = [each for each in status.keyspaces if each.state == "serving"]
-    if count := sum(each.unavailable or 0 for each in keyspaces):
-        total = counted(sum(each.shards for each in keyspaces), "shard")
-        return Verdict("outage", f"{count:,} of {total} {'is' if count == 1 else 'are'} unavailable")
-    is_current = not status.store_problem
-    roles = {each.role for each in status.processes if each.state == "serving"}
-    if status.processes and "router" not in roles:
-        return Verdict("outage", "no router serves, so new clients cannot connect")
-    if refusal := _refusal(status, keyspaces):
-        return Verdict("refusing writes", refusal)
-    faults = [*dict.fromkeys([*problems, *_faults(status)])]
-    short = sum(each.shards - (each.fully_replicated or 0) for each in keyspaces if each.replicas > 1)
-    if is_current and "meta" in roles and not (faults or short or _lacks_process(status)):
-        return Verdict("serving")
-    if faults or not is_current or any(each.unavailable is None for each in keyspaces):
-        return Verdict("degraded", " ".join(faults))
-    lacking = f", but {short:,} {'lacks' if short == 1 else 'lack'} a spare copy" if short else ""
-    return Verdict("degraded", f"All shards are available{lacking}.")
+def verdict_of(findings: Sequence[Finding]) -> Verdict:
+    if outages := [each for each in findings if each.severity == "outage"]:
+        return Verdict("outage", _first_clause(outages[0]))
+    if refusals := [each for each in findings if each.severity == "refusing writes"]:
+        return Verdict("refusing writes", _refusal(refusals))
+    if faults := [each for each in findings if each.severity == "degraded"]:
+        return Verdict("degraded", _fault(faults))
+    return Verdict("serving")
 
 
-def _refusal(status: Status, keyspaces: list[Keyspace]) -> str:
-    """Say why writes are refused. A standby is meant to refuse them, and a full cache evicts instead."""
-    site = status.site
-    if site is not None and site.role == "superseded":
-        return "its standby was promoted" if site.peer else "an operator has stopped them"
-    if site is not None and site.role == "frozen":
-        return "it is frozen for a standby"
-    full = [each.name for each in keyspaces if each.is_full]
-    if len(full) > 1:
-        return f"{len(full):,} keyspaces are full"
-    return f"keyspace {full[0]} is full" if full else ""
+def _first_clause(found: Finding) -> str:
+    sentence = found.text.partition(". ")[0].removesuffix(".")
+    return sentence[:1].lower() + sentence[1:]
 
 
-def _faults(status: Status) -> Iterator[str]:
-    if status.lacks_launcher:
-        yield NO_LAUNCHER
-    if any(node.disk_problem for node in status.nodes):
-        yield "A disk is full or slow."
-    if any(node.damaged for node in status.nodes):
-        yield "A node has damaged data."
+def _refusal(refusals: list[Finding]) -> str:
+    for each in refusals:
+        if each.code != "keyspace_full":
+            return _REFUSALS.get(each.code) or _first_clause(each)
+    return f"{len(refusals):,} keyspaces are full" if len(refusals) > 1 else f"keyspace {refusals[0].subject} is full"
 
 
-def _lacks_process(status: Status) -> bool:
-    """An added node counts only once it has been started."""
-    nodes = [node for node in status.nodes if node.state not in ("removed", "not joined")]
-    return any(each.state != "serving" or each.alarm for each in status.processes) or any(
-        node.state != "serving" or node.missing or node.outdated for node in nodes
-    )
+def _fault(faults: list[Finding]) -> str:
+    if named := [_FAULTS[each.code].format(each.subject) for each in faults if each.code in _FAULTS]:
+        return " ".join(dict.fromkeys(named))
+    texts = {each.code: each.text for each in faults}
+    if "metadata_down" in texts or "store_unreachable" in texts:
+        return ""
+    return texts.get("copies_missing", "All shards are available.")

@@ -154,7 +154,7 @@ def _backup_script(service: ServiceRecord, cluster: list[str]) -> str:
 
     how = {"all": [], "quick": ["--quick"]}.get(service.verify, ["--share", service.verify])
     # After a boot, the cluster may still be starting. If it stays degraded, the backup is tried anyway.
-    wait = run("cluster", "wait", "--timeout", "300", "--ignore-restores", *cluster)
+    wait = run("cluster", "wait", "--timeout", "300", "--ignore-restores", "--ignore-full", *cluster)
     # --wait: `follow` holds the lock while it takes a backup of its own.
     create = run("backup", "create", "--wait", "6h", *_identity(service), *cluster, service.location)
     verify = run("backup", "verify", "--quiet", "--repair", *how, *cluster, service.location)

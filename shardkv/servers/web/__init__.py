@@ -4,7 +4,7 @@
     collector                         takes a `ClusterSample` from the metadata and from every process
     queue_survey, queue_figures       count the jobs of the queues, and hide their names from some viewers
     client_survey                     fetches the busiest clients
-    health, overview                  judge a sample, and turn it into the JSON that the page polls
+    health, overview                  add this process's findings to a sample, and turn it into the JSON of the page
     exposition, metric_help           turn it into Prometheus metrics, and describe them
 
 Invariants: no route changes the cluster. The names and labels of metrics are public; the JSON of the page is not.

@@ -1,7 +1,7 @@
 """A snapshot as Prometheus metrics. metric_help.py describes them; a name or label is never changed once released.
 
-Invariants: a silent process has `shardkv_up 0` and no other series. No label names a shard, a key or a user, and
-the survey of the queues has a limit, so the number of series is bounded whatever the data.
+Invariants: a silent process has `shardkv_up 0` and no other series. No series is for a shard, a key or a user,
+and the survey of the queues has a limit, so the number of series is bounded whatever the data.
 """
 
 import re
@@ -16,6 +16,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from prometheus_client.utils import floatToGoString
 
 from shardkv.control.state.job_documents import ENDED
+from shardkv.control.status.findings import Finding
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Status
 from shardkv.control.status.verdict import VerdictState
@@ -124,9 +125,11 @@ def exposition(snapshot: ClusterSample, addresses: set[str] | None = None, queue
     out, status = _Families(), None if snapshot.problem else snapshot.status
     is_reached = status is not None and not status.store_problem
     out.add("metadata_up", {}, is_reached)
-    verdict = health_of(snapshot).state
+    health = health_of(snapshot)
     for state in (*get_args(VerdictState), "unreachable"):
-        out.add("verdict", {"state": state}, state == verdict)
+        out.add("verdict", {"state": state}, state == health.state)
+    for code, severity, subject, step in dict.fromkeys(map(_finding_labels, health.findings)):
+        out.add("finding", {"code": code, "severity": severity, "subject": subject, "step": step}, 1)
     nodes = {node.name: node for node in status.nodes} if status is not None else {}
     for process in snapshot.processes:
         if addresses is not None and process.address not in addresses:
@@ -150,6 +153,11 @@ def exposition(snapshot: ClusterSample, addresses: set[str] | None = None, queue
     registry = CollectorRegistry()
     registry.register(out)
     return generate_latest(registry)
+
+
+def _finding_labels(found: Finding) -> tuple[str, str, str, str]:
+    """Leave out the text, whose figures would create a new series with each scrape."""
+    return found.code, found.severity, found.subject, str(found.steps[0]) if found.steps else ""
 
 
 def _add_process(out: _Families, labels: Labels, metrics: ProcessMetrics) -> None:

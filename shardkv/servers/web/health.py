@@ -1,4 +1,4 @@
-"""Judges a snapshot: the state of each shard, and the verdict at the top of the page."""
+"""The state of each shard, and the findings of the status together with what the web process has seen itself."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -8,24 +8,17 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.base.units import counted
-from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
+from shardkv.control.status.diagnosis import SHARD_COUNTS, diagnosed, metadata_down, with_findings
+from shardkv.control.status.findings import Finding, finding, worst_first
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.slow_nodes import slow_nodes
-from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected
-from shardkv.control.status.status import Status
-from shardkv.control.status.verdict import NO_LAUNCHER, VerdictState, verdict_of
+from shardkv.control.status.status import Keyspace, Node, Status
+from shardkv.control.status.verdict import VerdictState, verdict_of
 from shardkv.servers.web.collector import ClusterSample, ProcessState
 
-DISK_FREE_SHARE_MIN = 0.05
 IF_OFFLINE = "Run `shardkv cluster status` on its machine. If it is stopped, start it there."
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """Something that needs attention."""
-
-    level: Literal["bad", "warn"]
-    title: str
-    detail: str = ""
+URGENT = ("disk_full", "disk_slow", "data_damaged")
+"""These turn the banner red, although the cluster is only degraded."""
 
 
 class Health(msgspec.Struct, frozen=True):
@@ -60,60 +53,45 @@ def shard_states(snapshot: ClusterSample) -> dict[int, str]:
 
 
 def slow_nodes_of(snapshot: ClusterSample) -> dict[str, str]:
-    """Return the slow nodes with the reasons. Only slow links need the metadata process."""
+    """Return the slow nodes with the reasons. Without a metadata process, judge their latencies here."""
+    if snapshot.status is not None and not snapshot.problem:
+        return {node.name: node.slow for node in snapshot.status.nodes if node.slow}
     nodes = [process for process in snapshot.processes if process.role == "node"]
-    slow = slow_nodes({node.name: node.metrics.latency for node in nodes if node.metrics is not None})
-    return slow | {node.name: node.slow for node in (snapshot.status.nodes if snapshot.status else ()) if node.slow}
+    return slow_nodes({node.name: node.metrics.latency for node in nodes if node.metrics is not None})
 
 
 def health_of(snapshot: ClusterSample) -> Health:
     if snapshot.status is None or (snapshot.problem and not any(process.up for process in snapshot.processes)):
-        finding = Finding("bad", "The cluster does not answer.", f"{snapshot.problem} {IF_OFFLINE}")
-        return Health("bad", "Unreachable", [finding], "unreachable")
-    by_shard = shard_states(snapshot)
-    states = Counter(by_shard.values())
-    findings = [
-        Finding("bad" if states["unavailable"] else "warn", f"{process.name} does not answer.", process.problem)
-        for process in snapshot.processes
-        if not process.up
-    ]
-    own = [finding for process in snapshot.processes for finding in _process_findings(process)]
-    findings += own
-    findings += [Finding("warn", f"{name} is slow.", reason) for name, reason in slow_nodes_of(snapshot).items()]
-    sick = [node for node in snapshot.status.nodes if node.disk_problem]
-    findings += [Finding("bad", f"The disk of {node.name} is full or slow.", node.disk_problem) for node in sick]
-    findings += _cluster_findings(snapshot, states, snapshot.problem or snapshot.status.store_problem)
-    expiring = expiry_warnings(snapshot.status.certificates, snapshot.at_ms / 1000)
-    findings += [Finding("warn", "A certificate must be renewed.", text) for text in expiring]
-    refused = reload_warnings(snapshot.status.certificate_problems)
-    findings += [Finding("warn", "A new certificate was not loaded.", text) for text in refused]
-    findings += _follow_findings(snapshot)
-    findings.sort(key=lambda finding: finding.level != "bad")
-    faults = [finding.title for finding in own if finding.level == "bad"]
-    verdict = verdict_of(_as_observed(snapshot, snapshot.status, by_shard), faults)
-    level = findings[0].level if findings else "warn"
+        found = finding("unreachable", "", f"The cluster does not answer. {snapshot.problem} {IF_OFFLINE}")
+        return Health("bad", "Unreachable", [found], "unreachable")
+    observed = [each for process in snapshot.processes for each in _process_findings(process)]
+    findings = worst_first(diagnosed(_as_observed(snapshot, snapshot.status), snapshot.at_ms, observed).findings)
+    verdict, codes = verdict_of(findings), {each.code for each in findings}
     match verdict.state:
         case "outage":
             return Health("bad", f"Outage: {verdict.reason}", findings, verdict.state)
         case "refusing writes":
             return Health("bad", f"Writes are refused: {verdict.reason}", findings, verdict.state)
         case "degraded":
-            title = "Degraded: a spare copy is missing" if states["under_replicated"] else "Degraded"
-            return Health(level, title, findings, verdict.state)
-    if findings:
-        return Health(level, "Serving, with warnings", findings, verdict.state)
+            title = "Degraded: a spare copy is missing" if "copies_missing" in codes else "Degraded"
+            return Health("warn" if codes.isdisjoint(URGENT) else "bad", title, findings, verdict.state)
+    if any(each.is_problem for each in findings):
+        return Health("warn", "Serving, with warnings", findings, verdict.state)
     if any(job.state == "running" for job in snapshot.status.jobs):
-        return Health("busy", "Healthy, rebalancing", [], verdict.state)
-    return Health("ok", "Healthy", [], verdict.state)
+        return Health("busy", "Healthy, rebalancing", findings, verdict.state)
+    return Health("ok", "Healthy", findings, verdict.state)
 
 
-def _as_observed(snapshot: ClusterSample, status: Status, by_shard: dict[int, str]) -> Status:
+def _as_observed(snapshot: ClusterSample, status: Status) -> Status:
     """Return the status with what this process has seen itself, which is newer, and needs no metadata process."""
+    if snapshot.problem:
+        status = _without_metadata(snapshot, status)
+    by_shard = shard_states(snapshot)
     counts = Counter((shard.keyspace, by_shard[shard.id]) for shard in snapshot.shards)
     is_up = {(process.role, process.name): process.up for process in snapshot.processes}
     return replace(
         status,
-        store_problem=snapshot.problem or status.store_problem,
+        findings=[each for each in status.findings if each.code not in SHARD_COUNTS],
         nodes=[
             node if is_up.get(("node", node.name), True) else replace(node, state="not answering")
             for node in status.nodes
@@ -133,43 +111,30 @@ def _as_observed(snapshot: ClusterSample, status: Status, by_shard: dict[int, st
     )
 
 
+def _without_metadata(snapshot: ClusterSample, last: Status) -> Status:
+    """Keep only the members and the layout of the last status, since its findings may be outdated."""
+    slow = slow_nodes_of(snapshot)
+    nodes = [each.name for each in snapshot.processes if each.role == "node"]
+    status = Status(
+        last.cluster_id,
+        last.revision,
+        [Node(name, "serving", "active", slow=slow.get(name, "")) for name in nodes],
+        [
+            Keyspace(each.name, each.partition, each.state, each.shards, replicas=each.replicas)
+            for each in last.keyspaces
+        ],
+        jobs=[],
+        processes=[replace(each, state="serving") for each in last.processes if each.role == "router"],
+    )
+    return with_findings(status, [metadata_down(on_host=last.by_host_up)])
+
+
 def _process_findings(process: ProcessState) -> Iterator[Finding]:
-    details = process.metrics.details if process.metrics is not None else {}
-    engine, disk = details.get("engine", {}), details.get("disk")
-    for title, text in pressure_findings(
-        process.role, process.name, process.metrics.pressure if process.metrics else None
-    ):
-        yield Finding("warn", title, text)
-    if engine.get("poisoned"):
-        yield Finding("bad", f"{process.name} refuses writes.", "A write to its disk failed; see its log.")
-    if damaged := engine.get("scrub_corrupt_tables"):
-        yield Finding("bad", f"{process.name} has {counted(damaged, 'damaged table')}.", "See its log.")
-    if disk and disk["free"] < DISK_FREE_SHARE_MIN * disk["total"]:
-        yield Finding("warn", f"The disk of {process.name} is nearly full.", f"{disk['free'] / 1e9:.1f} GB are free.")
-
-
-def _follow_findings(snapshot: ClusterSample) -> Iterator[Finding]:
-    followed = snapshot.status.followed if snapshot.status is not None else None
-    if followed is None or snapshot.problem:  # an old status lacks the later reports
+    if process.metrics is None:
         return
-    age_s = (snapshot.at_ms - (followed.others_ms or followed.taken_ms)) / 1000
-    if stall := describe_stall(age_s, followed.every_ms / 1000, followed.behind):
-        yield Finding("warn", "Backup follow is stalled or stopped.", f"{stall} {STALL_ADVICE}")
-    if followed.unprotected:
-        yield Finding("warn", "Some writes cannot be restored yet.", describe_unprotected(followed.unprotected))
-
-
-def _cluster_findings(snapshot: ClusterSample, states: Counter[str], metadata_problem: str) -> Iterator[Finding]:
-    total = counted(len(snapshot.shards), "shard")
-    if states["unavailable"]:
-        yield Finding("bad", f"{states['unavailable']:,} of {total} cannot be read or written.")
-    if states["under_replicated"]:
-        title = f"A replica is missing or out of sync in {states['under_replicated']:,} of {total}."
-        yield Finding("warn", title, "" if states["unavailable"] else "All shards are available.")
-    if snapshot.status is not None and snapshot.status.lacks_launcher and not snapshot.problem:
-        yield Finding("warn", NO_LAUNCHER)
-    if not any(process.role == "router" and process.up for process in snapshot.processes):
-        yield Finding("bad", "No router is running.", "New clients cannot connect.")
-    if metadata_problem:
-        detail = f"Shards and jobs are shown as last seen. {metadata_problem}"
-        yield Finding("warn", "The metadata cannot be reached.", detail)
+    name, engine = process.name, process.metrics.details.get("engine", {})
+    yield from pressure_findings(process.role, name, process.metrics.pressure)
+    if engine.get("poisoned"):
+        yield finding("disk_full", name, f"Node {name} refuses writes. A write to its disk failed; see its log.")
+    if damaged := engine.get("scrub_corrupt_tables"):
+        yield finding("data_damaged", name, f"Node {name} has {counted(damaged, 'damaged table')}. See its log.")

@@ -99,6 +99,8 @@ CLUSTER = {
     ),
     "verdict": "1 for the `state` that the status page and `cluster status` show: serving, degraded, refusing writes, "
     "outage or unreachable.",
+    "finding": "1 for each finding of `cluster status`, by `code`, `severity` and `subject`. `step` is the first step "
+    "that it advises, if any.",
     "shards": "Shards of all keyspaces, by `state`: healthy, under_replicated or unavailable.",
     "machine_loss_survived": "1 if the loss of any one machine is survived, by `keyspaces`: all, or replicated. A "
     "cluster on one machine does not have it.",

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from shardkv.base.units import shortened
-from shardkv.control.status.keyspace_sizes import NEARLY_FULL
+from shardkv.control.status.keyspace_sizes import is_nearly_full
 from shardkv.control.status.status import Job, Keyspace, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
 from shardkv.servers.web.collector import ClusterSample, ProcessState
@@ -36,7 +36,6 @@ def overview(
             "history_s": HISTORY_S,
             "cluster_id": status.cluster_id if status else "",
             "health": health_of(snapshot),
-            "advice": [*status.advice, *status.notes] if status and not snapshot.problem else [],
             "zones": status.zone_survival if status and not snapshot.problem else None,  # an old verdict proves nothing
             "machines": status.machine_survival if status and not snapshot.problem else None,
             "last_backup": status and status.last_backup,
@@ -74,10 +73,7 @@ def _process(process: ProcessState, slow: dict[str, str]) -> dict[str, Any]:
 
 def _size(keyspace: Keyspace) -> dict[str, Any]:
     names = ("name", "max_bytes", "when_full", "cache", "used_bytes", "evicted_keys")
-    is_nearly_full = (keyspace.used_bytes or 0) >= NEARLY_FULL * (keyspace.max_bytes or 0)
-    return {name: getattr(keyspace, name) for name in names} | {
-        "is_nearly_full": is_nearly_full and keyspace.when_full == "refuse"
-    }
+    return {name: getattr(keyspace, name) for name in names} | {"is_nearly_full": is_nearly_full(keyspace)}
 
 
 def _shard(shard: Shard, state: str) -> dict[str, Any]:
@@ -115,6 +111,7 @@ def _job(job: Job) -> dict[str, Any]:
     return {name: getattr(job, name) for name in names} | {
         "title": job.title,
         "node": job.asked.get("node"),
+        "keyspace": job.asked.get("keyspace"),
         "shard": job.asked.get("shard"),
         "moves": job.shards_total or len(job.moves),
         "moves_done": len(job.done) + len(job.skipped),

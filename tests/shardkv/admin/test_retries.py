@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import Admin
-from shardkv.admin import Status, admin_connection, replica_calls
+from shardkv.admin import Status, admin_connection
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.errors import DeadlineExceeded, MetadataUnavailable
 from shardkv.wire.frames import Call
@@ -88,7 +88,6 @@ def test_wait_ready_gives_a_slow_status_more_time(monkeypatch) -> None:
             raise DeadlineExceeded("Late.")
         return ready
 
-    monkeypatch.setattr(replica_calls, "_unready", lambda status: iter(()))
     with SlowCluster() as router, Admin(router.address) as admin:
         monkeypatch.setattr(admin._connection, "query", query)
-        assert admin.wait_ready(timeout=25) is ready
+        assert admin.wait_ready(timeout=25) == ready

@@ -19,7 +19,6 @@ from tests.worlds.waiting import until
     [
         (16, 0, "serving", "is serving, as seen by m."),
         (5, 0, "serving", "is degraded, as seen by m. All shards are available, but 11 lack a spare copy."),
-        (5, None, "serving", "is degraded, as seen by m."),
         (16, 0, "not answering", "has an outage, as seen by m: no router serves, so new clients cannot connect."),
         (16, 3, "serving", "has an outage, as seen by m: 3 of 20 shards are unavailable."),
     ],
@@ -41,7 +40,9 @@ def status_of(count, down):
     cluster = judged(
         Status("id", 1, nodes, [Keyspace("a", "hash", "serving", 400)], [], processes=processes, seen_by="m")
     )
-    return {"cluster": cluster | {"advice": [f"Start node-{at}. " + "It is down. " * 9 for at in range(down)]}}
+    texts = [f"Start node-{at}. " + "It is down. " * 9 for at in range(down)]
+    findings = [{"code": "node_down", "severity": "degraded", "text": text} for text in texts]
+    return {"cluster": cluster | {"findings": findings}}
 
 
 @pytest.mark.parametrize("down", [1, 60])

@@ -69,7 +69,8 @@ def test_status_and_page_name_what_has_one_copy_beside_replicas():
     status = describe_status(situation(topology))
     (note,) = (each for each in status.notes if "auto_balance" not in each)
     assert note.startswith("Keyspace cache has one copy. New keyspaces and Redis databases get one copy.")
-    assert note in json.loads(overview(ClusterSample(at_ms=0, status=status, shards=[], processes=[])))["advice"]
+    page = json.loads(overview(ClusterSample(at_ms=0, status=status, shards=[], processes=[])))
+    assert note in [each["text"] for each in page["health"]["findings"]]
     assert "New keyspaces" not in one_copy_notes(set_to(topology, 3)[0])[0]
 
 

@@ -17,7 +17,7 @@ def test_only_much_time_in_an_existing_keyspace_is_noted(share, is_dropped, is_n
     report = replace(last.report, hash_scans={"dropped" if is_dropped else keyspace: share})
     cluster.last_reports["n1"] = LastReport(report, last.at_ms)
     status = describe_status(cluster)
-    assert replace(status, notes=before.notes) == before
+    assert replace(status, notes=before.notes, findings=before.findings) == before
     notes = [note for note in status.notes if note not in before.notes]
     assert len(notes) == is_noted
     assert all("60% of the time of n1" in note and "{tag}" in note and "Change the kind" in note for note in notes)

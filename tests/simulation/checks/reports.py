@@ -18,7 +18,7 @@ def check_outage(cluster, name):
     """Requires that only this node is down, since longer than `away_ms`."""
     _check(cluster, down=name)
     try:
-        cluster.admin.wait_ready(timeout=0.001)
+        cluster.admin.wait_ready(timeout=0.001, ignore_full=True)
     except errors.DeadlineExceeded:
         return
     if cluster.topology.shards.held_by(name):

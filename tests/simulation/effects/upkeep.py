@@ -34,7 +34,7 @@ def restart(audit):
     audit.cluster.progress.on_trouble(seconds)
     audit.story.faults.kill(rng.choice(_shards(audit)).node, seconds)
     scheduler.run(seconds + 0.3)
-    audit.admin.wait_ready(timeout=JOB_S_MAX)
+    audit.admin.wait_ready(timeout=JOB_S_MAX, ignore_full=True)
 
 
 def move(audit):

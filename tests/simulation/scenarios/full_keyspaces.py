@@ -42,7 +42,7 @@ def primary_of_a_full_keyspace_fails():
                 error = raised
             expect(isinstance(error, errors.KeyspaceFull), f"A write gets {error!r} in place of KeyspaceFull.")
             scheduler.run(4)
-            story.admin.wait_ready(timeout=30)
+            story.admin.wait_ready(timeout=30, ignore_full=True)
         expect(db.get("second") is None, "A refused write was applied.")
     return story
 

@@ -44,7 +44,7 @@ def _through_changes_and_faults(**options):
             primary = rng.choice(story.cluster.topology.keyspaces[NAME].shards).node
             story.faults.strike(fault, primary, rng.choice([0.3, 2.5]))
             scheduler.run(1.5)
-        story.admin.wait_ready(timeout=30)
+        story.admin.wait_ready(timeout=30, ignore_full=True)
         scheduler.run(1.5)
         full.stop()
         scheduler.run(2)
@@ -130,7 +130,7 @@ def metadata_from_before_eviction_was_turned_off_returns():
     scheduler.run(5)
     expect(keys <= full.keys(), f"{EVICTED} any more.")
     cluster.rebuild()
-    story.admin.wait_ready(timeout=30)
+    story.admin.wait_ready(timeout=30, ignore_full=True)
     scheduler.run(2)
     expect(keys <= full.keys(), f"{EVICTED} after a rebuild.")
     return full.end()
@@ -142,7 +142,7 @@ def metadata_is_lost_just_after_eviction_was_turned_off():
     story.admin.set_size(NAME, 0)
     cluster.lose_metadata()
     cluster.rebuild()
-    story.admin.wait_ready(timeout=30)
+    story.admin.wait_ready(timeout=30, ignore_full=True)
     expect(full.fill(2 * MAX_BYTES) <= full.keys(), f"{EVICTED} after a rebuild.")
     return full.end()
 
@@ -335,7 +335,7 @@ def cache_holds_a_lock_and_a_queue():
             if turn == 20:
                 story.faults.strike("kill", rng.choice(story.cluster.topology.keyspaces[NAME].shards).node, 0.3)
                 scheduler.run(1)
-                story.admin.wait_ready(timeout=30)
+                story.admin.wait_ready(timeout=30, ignore_full=True)
             db.put_many({f"page:{turn}:{number}": bytes(200) for number in range(10)})
             scheduler.run(0.1)
         expect(db.exists("lock") and db.count(prefix="queue:") == jobs, "A lock or a job was evicted.")

@@ -69,6 +69,8 @@ class Operator:
         return False
 
     def _counts(self, advice):
+        if any(step.action == "raise_size" for step in advice.steps):  # the workloads fill keyspaces on purpose
+            return False
         return self._cluster.was_outdated or KEPT not in advice.text
 
     def _look(self):
@@ -83,7 +85,7 @@ class Operator:
             if machine.refusal and not machine.gone and not self._cluster.is_removed(name)
         ]
         try:
-            status = self._admin.wait_ready(timeout=0.001)
+            status = self._admin.wait_ready(timeout=0.001, ignore_full=True)
             problem = " ".join(each.text for each in status.remedies if each.steps and self._counts(each))
         except errors.DeadlineExceeded as error:
             problem, status = error.message, None

@@ -108,6 +108,6 @@ class FullKeyspace:
     def end(self):
         """Remove the limit, since the last checks of a story write to every keyspace. Returns the story."""
         self._story.faults.heal()
-        self._story.admin.wait_ready(timeout=30)
+        self._story.admin.wait_ready(timeout=30, ignore_full=True)
         self._story.admin.set_size(NAME, 0)
         return self._story

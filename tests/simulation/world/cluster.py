@@ -146,7 +146,7 @@ class Cluster:
         self.conditions = Conditions(self)
         self.admin = Admin(self.addresses, timeout=6)
         scheduler.run(0.3)
-        self.admin.wait_ready(timeout=20)
+        self.admin.wait_ready(timeout=20, ignore_full=True)
         routers = [name for name in self.machines if name.startswith("router")]
         assert scheduler.run(5, lambda: all(network.is_listening(name, 1) for name in routers)), "A router is missing."
 

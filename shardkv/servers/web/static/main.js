@@ -47,13 +47,14 @@ function showWithoutVerdict(level, title, live, ...findings) {
 }
 
 function showOffline() {
-  const detail = "The cluster may still be serving. Run `shardkv cluster status` on its machine.";
-  showWithoutVerdict("warn", "Reconnecting …", "Offline", { title: "The web process does not answer.", detail });
+  const text = "The web process does not answer. The cluster may still be serving. "
+    + "Run `shardkv cluster status` on its machine.";
+  showWithoutVerdict("warn", "Reconnecting …", "Offline", { text });
 }
 
 function showLoggedOut() {
-  const detail = "Reload the page, and log in as a user with the right `monitor`.";
-  showWithoutVerdict("warn", "Logged out", "Logged out", { title: "The login has ended.", detail });
+  const text = "The login has ended. Reload the page, and log in as a user with the right `monitor`.";
+  showWithoutVerdict("warn", "Logged out", "Logged out", { text });
 }
 
 function showLive(level, text) {

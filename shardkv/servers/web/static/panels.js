@@ -14,20 +14,28 @@ const LOSSES = {
   "not survived": ["warn", (place) => `The loss of one ${place} can cause an outage`],
 };
 
+/** The first sentence of a finding is its cause. */
+function findingRow({ code, text }) {
+  const end = text.search(/[.:] /) + 1 || text.length;
+  return h("p", { "data-code": code }, h("b", {}, withCode(text.slice(0, end))), withCode(text.slice(end)));
+}
+
 export function showHealth({ level, title, findings }, notes = []) {
   document.title = `${title} · shardkv`;
   byId("health").className = `card ${level}`;
   render(byId("verdict"), title);
   render(byId("findings"),
-    findings.map((finding) => h("p", {}, h("b", {}, finding.title), " ", withCode(finding.detail))),
+    findings.map(findingRow),
     notes.map((note) => h("p", { class: "muted" }, withCode(note))));
 }
 
 export function showPanels(cluster) {
-  const { health, processes, shards, jobs, repairs, advice, last_job: lastJob } = cluster;
+  const { health, processes, shards, jobs, repairs, last_job: lastJob } = cluster;
   const summary = `All ${processes.length} processes answer, and every shard is served. `
     + (jobs.length ? `${counted(jobs.length, "job")} in progress.` : "No job is running.");
-  showHealth(health, health.state !== "serving" || health.findings.length || !shards.length ? advice : [summary, ...advice]);
+  const problems = health.findings.filter(({ severity }) => severity !== "progress" && severity !== "note");
+  const notes = health.findings.filter(({ severity }) => severity === "note").map((each) => each.text);
+  showHealth({ ...health, findings: problems }, problems.length || !shards.length ? notes : [summary, ...notes]);
   render(byId("figures"), figures(cluster).map(([name, value, note]) =>
     h("div", { class: "card" }, h("dt", {}, name), h("dd", { class: "figure" }, value), h("dd", { class: "muted" }, note))));
   byId("jobs-card").hidden = !jobs.length && !lastJob;
@@ -79,7 +87,7 @@ function progress(label, { bytes_done: done, bytes_total: total, bytes_s, eta_s 
 
 function jobTitle(job) {
   const subject = [job.shard != null && `shard ${job.shard}`, job.node].filter(Boolean).join(" to ");
-  return h("b", {}, `Job ${job.id}: ${job.title} ${subject}`);
+  return h("b", {}, `Job ${job.id}: ${job.title} ${subject || (job.keyspace ? `of keyspace ${job.keyspace}` : "")}`);
 }
 
 function lastJobRow(job, atMs) {

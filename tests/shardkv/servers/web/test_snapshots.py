@@ -81,8 +81,8 @@ def test_a_stalled_follow_is_a_finding(age_s, every_s, behind, detail):
     health = json.loads(overview(seen))["health"]
     assert health["level"] == ("warn" if detail else "ok")
     for finding in health["findings"]:
-        assert "follow is stalled" in finding["title"]
-        assert detail in finding["detail"] and "backup unfollow" in finding["detail"]
+        assert finding["code"] == "follow_stalled"
+        assert detail in finding["text"] and "backup unfollow" in finding["text"]
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_an_old_status_does_not_make_follow_look_stalled():
     seen = snapshot({})
     status = replace(seen.status, followed=FollowedDocument(-600_000, 10_000))
     [finding] = health_of(dataclasses.replace(seen, status=status, problem="No metadata process answers.")).findings
-    assert finding.title == "The metadata cannot be reached."
+    assert finding.code == "metadata_down"
 
 
 def test_a_shard_that_its_running_primary_does_not_serve_is_an_outage():
@@ -123,9 +123,9 @@ def test_a_slow_request_that_ends_in_a_conflict_shows_no_error(code, shown):
     assert json.loads(overview(seen))["slow"][0]["error"] == shown
 
 
-def test_damage_comes_before_a_disk_that_is_nearly_full():
-    health = health_of(snapshot({"disk": {"free": 4, "total": 100}, "engine": {"scrub_corrupt_tables": 2}}))
-    assert [each.title for each in health.findings] == ["a has 2 damaged tables.", "The disk of a is nearly full."]
+def test_damage_that_only_the_node_reports_is_a_finding():
+    health = health_of(snapshot({"engine": {"scrub_corrupt_tables": 2}}))
+    assert (health.level, [each.code for each in health.findings]) == ("bad", ["data_damaged"])
 
 
 def test_lag_is_that_of_the_worst_follower_and_times_are_seconds():

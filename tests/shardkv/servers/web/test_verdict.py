@@ -1,70 +1,18 @@
-"""The command, the page and the metrics agree on whether a real cluster serves."""
+"""The page of a real cluster during an outage and a move. test_diagnosis.py has the table of faults."""
 
-import itertools
 import random
-import signal
-import subprocess
 import time
 from base64 import b64encode
-from contextlib import suppress
 
 import pytest
 
-from shardkv import Admin, KeyspaceFull
+from shardkv import Admin
 from shardkv.base.rates import WINDOW_S
-from tests.worlds.cluster import frozen, shardkv
+from tests.worlds.cluster import frozen
 from tests.worlds.waiting import until
 from tests.worlds.web import web_world
 
 pytestmark = pytest.mark.long
-
-
-def command(*words):
-    return subprocess.run(shardkv(*map(str, words)), capture_output=True, text=True, check=False)
-
-
-def await_verdict(world, state, headline, title):
-    def seen():
-        done = command("cluster", "status", "--data-dir", world.data_dir)
-        page, metric = world.web.overview()["health"]["title"], world.web.total("verdict", state=state)
-        return headline in done.stdout.splitlines()[0], done.returncode, page, metric
-
-    until(lambda: seen() == (True, 0 if state == "serving" else 3, title, 1), what=state, timeout_s=30)
-
-
-def test_a_full_keyspace_refuses_writes_until_it_has_room(world):
-    with Admin(world.address) as admin:
-        admin.create_keyspace("cache", max_bytes=100_000, cache=True)
-        admin.create_keyspace("small", max_bytes=1_000_000)
-    with world.client(keyspace="cache") as cache, world.client(keyspace="small") as db:
-        for number in range(200):
-            cache.put(str(number), bytes(1000))
-        with pytest.raises(KeyspaceFull):
-            db.put("large", bytes(2_000_000))
-        await_verdict(world, "serving", "is serving", "Healthy")
-        with suppress(KeyspaceFull):
-            for number in itertools.count():
-                db.put(str(number), bytes(30_000))
-        reason = "keyspace small is full"
-        await_verdict(world, "refusing writes", f"refuses writes: {reason}.", f"Writes are refused: {reason}")
-        db.delete_many(["0", "1"])
-        await_verdict(world, "serving", "is serving", "Healthy")
-
-
-def test_stopped_writes(world):
-    world.run("standby", "stop-writes", "--router", world.address)
-    try:
-        reason = "an operator has stopped them"
-        await_verdict(world, "refusing writes", f"refuses writes: {reason}.", f"Writes are refused: {reason}")
-    finally:
-        world.run("standby", "resume-writes", "--router", world.address)
-
-
-def test_a_cluster_without_its_launcher_is_degraded(tmp_path):
-    with web_world(tmp_path, "--nodes", "1") as world:
-        world.kill("launcher", number=signal.SIGKILL)
-        await_verdict(world, "degraded", "The launcher is not running", "Degraded")
-        assert command("cluster", "status", "--router", world.address).returncode == 3
 
 
 def test_the_first_visit_during_an_outage_shows_the_cluster(tmp_path):

@@ -188,17 +188,23 @@ def test_the_alerts_for_overload_and_memory_ignore_a_short_burst(tmp_path):
 
 
 @needs_prometheus
-def test_each_verdict_but_serving_has_an_alert(tmp_path):
-    states = {"outage": "Outage", "refusing writes": "WritesRefused", "degraded": "Degraded"}
+def test_each_kind_of_problem_has_an_alert_with_its_cause_and_step(tmp_path):
+    states = {"outage": "Outage", "refusing writes": "WritesRefused", "degraded": "Degraded", "warning": "Warning"}
+    labels = 'code="cause", step="act"'
     series = [
-        {"series": f'shardkv_verdict{{job="{each}", state="{each}"}}', "values": "1x20"}
-        for each in [*states, "serving"]
+        {"series": name, "values": "1x40"}
+        for each in [*states, "progress", "note"]
+        for name in (
+            f'shardkv_verdict{{job="{each}", state="{each}"}}',
+            f'shardkv_finding{{job="{each}", severity="{each}", {labels}}}',
+        )
     ]
     firing = {
-        "expr": 'count by (alertname, job) (ALERTS{alertstate="firing"})',
-        "eval_time": "16m",
+        "expr": 'count by (alertname, job, code, step) (ALERTS{alertstate="firing"})',
+        "eval_time": "31m",
         "exp_samples": [
-            {"labels": f'{{alertname="Shardkv{name}", job="{state}"}}', "value": 1} for state, name in states.items()
+            {"labels": f'{{alertname="Shardkv{name}", job="{state}", {labels}}}', "value": 1}
+            for state, name in states.items()
         ],
     }
     tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
