@@ -3,6 +3,7 @@
     FinishedParts     options "\\n" { [id, rows, expired] "\\n" } [ position "\\n" ]
                       position = {path, rows, expired, offset, digest}, in the first unfinished part if that is text
     ImportCheckpoint  {rows, offset, digest, options}, beside the only text file of a command
+    beside each       { "\\n" [keyspace, prefix in hex] }: the tables, queues and logs that the import creates
 
 A reader skips the lines that it does not know.
 
@@ -15,6 +16,7 @@ import os
 import shlex
 from abc import ABC, abstractmethod
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -27,7 +29,7 @@ from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import InputPart, RowRules, TextPart
 from shardkv.importing.reader import format_of_name
-from shardkv.importing.sources import ImportInput
+from shardkv.importing.sources import PROGRESS_SUFFIX, ImportInput
 from shardkv.importing.tasks import Note
 
 RESUME_HINT = " To continue, run the same command with --resume."
@@ -44,6 +46,8 @@ class ProgressFile(ABC):
         """Both are by the id of a part, and include the run that was resumed."""
         self.rows_before = 0
         self._note = note
+        self._has_stale_owners = False
+        """Those of an earlier run stay until this one records anything, since its options may be mistyped."""
 
     @abstractmethod
     def start(self, found: ImportInput, rules: RowRules, keyspace: str, *, resume: bool) -> list[InputPart]:
@@ -65,12 +69,56 @@ class ProgressFile(ABC):
         if self.path is not None:
             with suppress(OSError):
                 self.path.unlink()
+            with suppress(OSError):
+                self._owners_path.unlink()
         self.path = None
+
+    @property
+    def _owners_path(self) -> Path:
+        assert self.path is not None
+        return self.path.with_name(f"{self.path.name.removesuffix(PROGRESS_SUFFIX)}.new{PROGRESS_SUFFIX}")
+
+    @property
+    def _has_owners(self) -> bool:
+        """Whether rows that were never acknowledged may have created an owner, which only --resume can continue."""
+        return self.path is not None and self._owners_path.exists()
+
+    def start_owners(self, keyspace: str, *, resume: bool) -> set[bytes]:
+        """Return what `add_owners` has recorded in the run that is resumed."""
+        self._has_stale_owners = not resume
+        prefixes = set()
+        with suppress(OSError):
+            for line in self._owners_path.read_bytes().splitlines() if resume and self.path else ():
+                with suppress(msgspec.DecodeError, ValueError):  # a crash may have torn it
+                    name, prefix = msgspec.json.decode(line, type=tuple[str, str])
+                    prefixes |= {bytes.fromhex(prefix)} if name == keyspace else set()
+        return prefixes
+
+    def add_owners(self, keyspace: str, prefixes: Collection[bytes]) -> None:
+        """Record the prefixes of tables, queues and logs that the import is about to create."""
+        if self.path is not None and prefixes:
+            self._forget_stale_owners()
+            try:
+                with open(self._owners_path, "a", opener=open_private) as file:
+                    file.writelines(f"\n{json.dumps([keyspace, prefix.hex()])}" for prefix in prefixes)
+            except OSError as error:
+                self._give_up(error)
+
+    def _forget_stale_owners(self) -> None:
+        if self._has_stale_owners:
+            self._has_stale_owners = False
+            with suppress(OSError):
+                self._owners_path.unlink()
+
+    def _give_up(self, error: OSError) -> None:
+        self._note(f"Cannot write {self.path}: {error.strerror}. The import continues, but cannot be resumed.")
+        self.delete()
 
     def _write(self, line: str, offset: int = 0) -> None:
         """Replace the file from `offset` on. At 0, that is atomic."""
         if self.path is None:
             return
+        self._forget_stale_owners()
         written = self.path if offset else self.path.with_name(self.path.name + ".tmp")
         try:
             with open(written, "a", newline="", opener=open_private) as file:
@@ -78,10 +126,9 @@ class ProgressFile(ABC):
                 file.write(line + "\n")
             written.replace(self.path)
         except OSError as error:
-            self._note(f"Cannot write {self.path}: {error.strerror}. The import continues, but cannot be resumed.")
             with suppress(OSError):
                 written.unlink()
-            self.delete()
+            self._give_up(error)
 
 
 class _TextPosition(msgspec.Struct):
@@ -171,7 +218,7 @@ class FinishedParts(ProgressFile):
         self._recorded[part.id] = self.rows[part.id]
 
     def stop(self) -> str:
-        if not self._recorded:
+        if not self._recorded and not self._has_owners:
             self.delete()
             return "Any rows that were stored until then stay."
         return f"Stored at least {counted(self._recorded.total(), 'row')}.{RESUME_HINT if self.path else ''}"
@@ -219,7 +266,7 @@ class ImportCheckpoint(ProgressFile):
         if not self._has_started:  # a mistyped option must not cost the progress of an earlier run
             return ""
         rows = self.rows.total() + self.expired.total()
-        if not rows:
+        if not rows and not self._has_owners:
             self.delete()
         return f"{counted(rows, 'row')} {'was' if rows == 1 else 'were'} stored.{RESUME_HINT if self.path else ''}"
 

@@ -14,6 +14,7 @@ import msgspec
 from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument, KeyTooLarge, ShardKVError, StorageError, ValueTooLarge
 from shardkv.importing.key_check import KeyCheck, KeyLogs
+from shardkv.importing.layer_guard import LayerGuard, look_ahead, repair_imported
 from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.patience import Patience
@@ -66,7 +67,8 @@ def import_files(
     stored. `last_wins`: accept rows with the same key; with `map`, any of them may stay.
 
     Raises InvalidArgument, with the file and row, for what cannot be stored exactly. Rows stored until then stay.
-    Without `last_wins`, it also raises that after the last row if a key was repeated.
+    Without `last_wins`, it also raises that after the last row if a key was repeated. It refuses the rows of a table,
+    queue or log that exists, before it stores any row.
     """
     if resume and progress_file is None:
         raise InvalidArgument("`resume` needs the `progress_file` of the earlier run.")
@@ -93,12 +95,18 @@ def store_input(
     while_checking: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> ImportResult:
     """Store the parts in the keyspace of `db`, or in the table of `rules`."""
+    begun = record.start_owners(db.keyspace, resume=resume)
+    ahead = set() if rules.table else look_ahead(db, found, rules, begun, meter)
     parts = record.start(found, rules, db.keyspace, resume=resume)
+    # One process records an owner only when it gets there, so that a program can still create the later ones.
+    planned = set() if found.map is None else ahead - begun
+    record.add_owners(db.keyspace, planned)
+    guard = LayerGuard(db, begun | planned, partial(record.add_owners, db.keyspace))
     meter.start("importing", sum(part.size for part in parts))
     is_resumed = bool(record.rows.total())
     check = KeyCheck(found, parts, rules, last_wins=last_wins, check_all=check_all_keys, is_resumed=is_resumed)
     with closing(check):
-        caller = _ImportCaller(db, record) if found.map is None else None
+        caller = _ImportCaller(db, record, guard) if found.map is None else None
         destination = _PartWriter(db._locator, rules, check.new_log, caller)
         started_at = time.monotonic()
         try:
@@ -109,6 +117,7 @@ def store_input(
                     record.rows[part.id] += log.rows
                     record.expired[part.id] += expired
                 record.finish(part)
+            repair_imported(db, guard.new, meter)
         except (ShardKVError, KeyboardInterrupt) as error:
             message = record.stop()
             if isinstance(error, KeyboardInterrupt):
@@ -145,6 +154,7 @@ class _ImportCaller(NamedTuple):
 
     db: "Client[Any]"  # noqa: UP037
     record: ProgressFile
+    guard: LayerGuard
 
 
 @dataclass(frozen=True)
@@ -181,6 +191,8 @@ class _PartWriter:
 
     def _put(self, db: Client[Any], part: InputPart, warn: Note, batch: ImportBatch) -> list[bool]:
         ttl = self.rules.options.ttl
+        if self.caller is not None:  # for workers, `look_ahead` has done that
+            self.caller.guard.admit(part, batch, warn)
         try:
             return store_columns(db, batch.keys, batch.values, batch.expiries, warn, ttl, exact=part.has_exact_expiries)
         except (KeyTooLarge, ValueTooLarge) as error:  # the cluster has lower limits than the client

@@ -63,6 +63,15 @@ class ImportMeter:
         self._done = done
         self.within_task(0, 0)
 
+    def for_check(self, total: int) -> ImportMeter:
+        """Return the meter of a check. It reports neither rows nor notes, which the import itself does."""
+
+        def report(progress: ImportProgress) -> None:
+            if not progress.note:
+                self._on_progress(ImportProgress("checking", progress.done, total, self._rows))
+
+        return ImportMeter(report)
+
     def within_task(self, done: int, rows: int) -> None:
         """Report the progress of an unfinished task in this process."""
         self._on_progress(ImportProgress(self._phase, self._done + done, self._total, self._rows + rows))

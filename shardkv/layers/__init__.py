@@ -6,6 +6,7 @@
     views           access to stored bytes, whatever codec the program uses
     coroutines      detects a missing `await` in a transaction
     opening         allows both `async with db.snapshot()` and `await db.snapshot()`
+    owners          what a layer tells the tools that write or delete plain keys
     traced_call     the span that covers the current code, or that keeps background work silent
 
 A layer uses nothing else of a store, and never guesses its kind from its methods. To give layers a new capability, add

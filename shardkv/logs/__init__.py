@@ -2,6 +2,7 @@
 
     format    what is stored, and why
     entries   what reads and appends return
+    ownership which keys a log owns, for imports, restores and deletes of ranges
     aio       the public classes, the choice of a generation, and the methods that they use of a client;
               `python -m tests.make_client` generates their twins in `blocking`
 

@@ -24,4 +24,8 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     worker               the loop behind `work`; `termination` tells it about SIGTERM
     queue, transaction   the public queues
     background           tasks or threads; its twin is written by hand
+
+For imports, restores and deletes of ranges:
+
+    ownership            which keys a queue owns
 """

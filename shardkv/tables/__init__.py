@@ -40,4 +40,8 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     upgrade         from format 1 to format 2
     bulk            `load` and `migrate`
     client          the objects that `db.table` and `tx.table` return
+
+For imports, restores and deletes of ranges:
+
+    ownership       which keys a table owns; repairs its indexes after plain writes
 """

@@ -47,6 +47,7 @@ from shardkv.base.system import sync_file
 from shardkv.base.units import counted, printable
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing.blocks import RowColumns
+from shardkv.key_owners import possible_prefixes
 from shardkv.limits import KIB, MIB, Limits
 from shardkv.topology import tokens
 from shardkv.topology.documents import HASH_TOKENS, Partition
@@ -74,6 +75,8 @@ class PartReceipt(msgspec.Struct):
     rows: int
     expired: int
     spills: list[Spill]
+    owners: set[bytes] = set()
+    """The prefixes of the tables, queues and logs that its keys may belong to."""
 
 
 class BuildLayout(msgspec.Struct, frozen=True):
@@ -152,6 +155,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
                 rows.kinds = bytes([PUT_EXPIRING if expiry else PUT for expiry in expiries])
                 rows.expiries = pack_u64(expiries)
             receipt.rows += len(rows.keys)
+            receipt.owners |= possible_prefixes(rows.keys)
             receipt.expired += len(batch.keys) - len(rows.keys)
             if rows.keys:
                 yield rows

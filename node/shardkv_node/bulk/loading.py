@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from shardkv.backup.location.key_file import PlainLocation
+from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.results import Progress, Restored
 from shardkv.base.names import check_name
 from shardkv.base.sizing import FIRST_SHARDS
@@ -22,6 +23,7 @@ from shardkv.control.planning.placement import check_replicas
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import RowColumns
+from shardkv.importing.layer_guard import repair_imported
 from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.patience import Patience
@@ -127,7 +129,7 @@ def bulk_load(
     with naming_the_disk(build):
         build = unfinished or build.create()
     with way_out(admin, build, can_resume=found.can_resume), naming_the_disk(build):
-        expired, built = _run(build, found, rules, wanted, meter)
+        expired, owners, built = _run(build, found, rules, wanted, meter)
         build.finish(wanted.shards_min, last_wins=last_wins)
         _check_rows(build, built, rules.options.ttl, meter)
         meter.start("copying", sum(shard.saved.size for shard in built))
@@ -140,7 +142,12 @@ def bulk_load(
             replicas=replicas,
             on_progress=report,
         )
-    return _conclude(build, found, built, expired, restored, meter)
+    loaded = _conclude(build, found, built, expired, restored, meter)
+    if owners:
+        with admin._backup_client(name) as db:
+            wait_usable(db, cluster.timeout_s)
+            repair_imported(db, owners, meter)
+    return loaded
 
 
 def _new_build(build_dir: str | os.PathLike[str], wanted: _Destination, rules: RowRules, memory_bytes: int) -> Build:
@@ -271,14 +278,16 @@ def _unfinished(build: Build, *, resume: bool) -> Build | None:
 
 def _run(
     build: Build, found: ImportInput, rules: RowRules, wanted: _Destination, meter: ImportMeter
-) -> tuple[int, list[ShardReceipt]]:
-    """Run all tasks. Return the number of expired rows, and the shards."""
+) -> tuple[int, set[bytes], list[ShardReceipt]]:
+    """Run all tasks. Return the number of expired rows, the `owners` of all parts, and the shards."""
+    owners: set[bytes] = set()
     size = expired = 0
     meter.start("reading", sum(part.size for part in found.parts))
     destination = partial(_write_part, build, rules.options.ttl)
-    for _, (part_expired, part_size) in run_parts(found.parts, rules, destination, found.map, meter):
+    for _, (part_expired, part_size, part_owners) in run_parts(found.parts, rules, destination, found.map, meter):
         size += part_size
         expired += part_expired
+        owners |= part_owners
     parts = [part.id for part in found.parts]
     layout = build.lay_out(parts, wanted.shards_for(size), wanted.split_at, cuts_tags=wanted.is_fixed)
 
@@ -291,13 +300,13 @@ def _run(
     for _, shard in run_tasks(found.map, build.build_shard, range(len(layout.starts))):
         built.append(shard)
         meter.advance(size * (shard.rows + shard.repeated) // layout.rows)
-    return expired, built
+    return expired, owners, built
 
 
 def _write_part(
     build: Build, ttl: float | None, part: InputPart, batches: Iterator[ImportBatch], warn: Note
-) -> tuple[int, int]:
-    """The `Destination` of a load. Return the number of expired rows, and the bytes of the others."""
+) -> tuple[int, int, set[bytes]]:
+    """The `Destination` of a load. Return the number of expired rows, and the bytes and `owners` of the others."""
     default = build.planned_ms + max(1, round(ttl * 1000)) if ttl else 0
     latest = build.planned_ms + TTL_MS_MAX
 
@@ -309,7 +318,7 @@ def _write_part(
             yield RowColumns(batch.keys, batch.values, expiries)
 
     receipt = build.write_part(part.id, columns())
-    return receipt.expired, sum(spill.size for spill in receipt.spills)
+    return receipt.expired, sum(spill.size for spill in receipt.spills), receipt.owners
 
 
 def _report_restore(meter: ImportMeter, refill_bytes_s: int, progress: Progress) -> None:

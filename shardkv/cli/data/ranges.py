@@ -7,6 +7,7 @@ prefix.
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -31,9 +32,13 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import ByteProgress, cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
-from shardkv.wire.checks import check_bounded
+from shardkv.wire.checks import check_bounded, to_bounds
+from shardkv.wire.spans import Span
+lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.core.partial import Missing
 lazy from shardkv.client.core.scan import Scan, decode_cursor
+lazy from shardkv.key_owners import check_delete, repair_all
+lazy from shardkv.layers.owners import KeyOwner
 
 STEPS_PER_S = 10
 """With --rate, the keys of a second are deleted in this many steps, so that other calls see an even load."""
@@ -203,7 +208,7 @@ def count(target: ClientOptions, start: bytes, stop: bytes | None, *, prefix: by
 @click.argument("start", type=KEY, required=False)
 @click.argument("stop", type=KEY, required=False)
 @click.option("--prefix", type=KEY, help="Only keys that begin with this.")
-@click.option("--limit", type=click.IntRange(min=1), help="Maximum number of keys to delete.")
+@click.option("--limit", type=click.IntRange(min=1), help="Delete only this many keys, the first ones.")
 @click.option("--all", "delete_all", is_flag=True, help="Delete every key, or with START every key from there on.")
 @click.option("--rate", type=click.IntRange(min=1), metavar="KEYS", help="Delete at most this many keys per second.")
 # Not `quiet_option`: its short form -q is a key here.
@@ -229,6 +234,8 @@ def delete_range(
     Asks for confirmation unless you pass --yes. The deletion is not atomic. It gives up after --timeout seconds without
     progress; run the command again to continue. It shows its progress on stderr.
 
+    Records of a table go with their index entries. It refuses any other part of a table, queue or log.
+
     \b
     Example:
       shardkv delete-range user:1000 user:2000
@@ -238,6 +245,11 @@ def delete_range(
     low = start or b""
     check_named_bounds(low, stop, prefix, open_wanted=delete_all)
     with target.client() as db:
+        first, end = to_bounds(low, stop, prefix, db._limits)
+        span: Span = first, None if end is None else max(first, end)
+        if limit is not None:
+            span = _first_keys(db, span, limit)
+        owners = check_delete(db._raw, span, repairs=True)
         total = 0 if yes else min(db.count(low, stop, prefix=prefix), limit or sys.maxsize)
         what = "Deleting keys" if yes else f"This would delete {counted(total, 'key')}"
         if not (yes and quiet):
@@ -245,11 +257,18 @@ def delete_range(
         step_keys = None if rate is None else max(1, min(rate // STEPS_PER_S, sys.maxsize))
 
         def start_call() -> Iterator[int]:
-            return db._delete_range_in_steps(low, stop, prefix=prefix, limit=limit, all=delete_all, step_keys=step_keys)
+            return db._delete_range_in_steps(*span, prefix=None, limit=limit, all=True, step_keys=step_keys)
 
         with _DeleteProgress(total, quiet=quiet) as progress:
             _delete(start_call, progress, rate, may_restart=limit is None)
+            repair_all(db._raw, owners, span, progress.show_repair, f"Deleted {counted(progress.deleted, 'key')}")
     show({"deleted": progress.deleted}, None if quiet else f"Deleted {counted(progress.deleted, 'key')}.")
+
+
+def _first_keys(db: Client[bytes], span: Span, limit: int) -> Span:
+    """Return the range that ends with the last key to delete. A hash keyspace would otherwise delete any of them."""
+    last = deque(enumerate(db.scan(*span, limit=limit, keys_only=True), 1), maxlen=1)
+    return (span[0], last[0][1] + b"\0") if last and last[0][0] == limit else span
 
 
 def check_named_bounds(start: bytes, stop: bytes | None, prefix: bytes | None, *, open_wanted: bool) -> None:
@@ -283,6 +302,9 @@ class _DeleteProgress(ByteProgress):
         self.deleted += deleted
         rate = self.deleted / max(time.monotonic() - self._started_at, 1e-3)
         self.show_text(self.deleted, self._keys_total, f"{counted(self.deleted, 'key')}, {rate:,.0f}/s")
+
+    def show_repair(self, owner: KeyOwner, keys: int) -> None:
+        self.show_text(keys, 0, f"{counted(keys, 'key')} of {owner.name}", label="Checking indexes")
 
 
 def _delete(

@@ -18,6 +18,7 @@ from shardkv.importing import parts, storing
 from shardkv.importing.lines import ROW_BYTES_MAX
 from shardkv.importing.reader import ImportReader, ReadOptions
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.wire.frames import Write
 from shardkv.wire.messages import ShardProblem
 from tests.shardkv.client.dict_router import Asked
 
@@ -258,7 +259,7 @@ def test_an_import_resumes_after_the_last_acknowledged_row(form, run, router, tm
     router.requests.clear()
     assert run("import", str(source), "--resume").code == 0
     assert router.store == {f"k{number:03}".encode(): f"two\nlines {number}".encode() for number in range(40)}
-    assert len(router.requests) == 2
+    assert router.requests.count(Write) == 2
     assert list(tmp_path.iterdir()) == [source]
 
 

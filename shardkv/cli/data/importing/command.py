@@ -182,6 +182,15 @@ def import_command(
     If --columns leaves nothing of the input, the import stops before its first row. A name that a header or schema
     lacks gets a warning at that point.
 
+    # Tables, queues and logs
+
+    The import refuses the keys of a table, queue or log that exists, since plain writes would break it. It stops before
+    its first row, or for a pipe or a Redis before the first row of that owner. To find such keys, it reads files twice,
+    unless a short search shows that the keyspace has no owner for them. With workers, it always reads an export twice.
+
+    An import can create a table, queue or log, and --resume can finish it. At the end, the import completes its
+    indexes, and fails if it has duplicates in a unique index, or jobs without their payloads.
+
     # Text files
 
     JSON can be one object per line, or an array of objects. The delimiter can be a comma, semicolon, tab, vertical bar,

@@ -56,7 +56,10 @@ class RowsBar(RowProgress):
         elif progress.rows or progress.done:
             if self._bar is None:
                 super().__enter__()
-            self.show(progress.done, progress.rows)
+            if progress.phase == "checking":
+                self.update(progress.done, "checking tables, queues and logs")
+            else:
+                self.show(progress.done, progress.rows)
 
 
 def store_files(

@@ -1,0 +1,115 @@
+"""`TableOwner`: the keys that a table owns, and the repair of its indexes after a tool has written some of them.
+
+Invariant: a table owns keys only while its definition exists.
+"""
+
+import re
+from collections.abc import Collection
+from functools import cached_property
+from itertools import batched
+from typing import Self
+
+from shardkv.errors import InvalidRecord, UniqueViolation
+from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.layers.owners import ALL_KEYS, KeyOwner, OnRepairing, listed
+from shardkv.tables.definition import TableDefinition, TableKeys, parse_definition
+from shardkv.tables.reports import TableProblem, TableReport
+from shardkv.tables.schema import NAME, TableSchema
+from shardkv.wire.spans import Span, contains, overlap
+lazy from shardkv.tables.blocking.audit import check_entries, check_records, definition_in
+lazy from shardkv.tables.blocking.definitions import read_copy, replace_readings
+lazy from shardkv.tables.blocking.notes import delete_unused_notes
+lazy from shardkv.tables.blocking.steps import STEP_KEYS, end_of, transact_in_parts
+lazy from shardkv.tables.untyped import UntypedTable
+
+_PREFIX = NAME.pattern.encode() + b"+:"
+_BESIDE_RECORDS = rb"!(?:definition\Z|(?:fence|progress|builder|migration)\.|note~)"
+_DEFINITION_START = b'{"format":'
+"""Any other value under the key of a definition belongs to another program."""
+PAGE_KEYS = 5000
+
+
+class TableOwner(KeyOwner):
+    KIND = "table"
+    SPACE = ALL_KEYS
+    PREFIX = re.compile(_PREFIX)
+    KEY = re.compile(rb"%s(?=%s|.*[#}]\Z)" % (_PREFIX, _BESIDE_RECORDS), re.DOTALL)
+    SAME_OWNER = re.compile(rb"[\w./-]{0,100}+.", re.DOTALL)
+    HOW_TO_DELETE = "To delete an index, call drop_index."
+
+    def __init__(self, name: str, definition: TableDefinition | None) -> None:
+        """`definition`: None only for `at_risk`."""
+        self._keys = TableKeys(name)
+        self._definition = definition
+        super().__init__(name, self._keys.prefix, [self._keys.entries, self._keys.records])
+
+    @classmethod
+    def existing(cls, db: RawStore, prefixes: Collection[bytes]) -> list[Self]:
+        names = {TableKeys(name).definition: name for name in (prefix[:-1].decode() for prefix in prefixes)}
+        rows = db.get_many(names).items()
+        stored = {key: data for key, data in rows if data is not None and data.startswith(_DEFINITION_START)}
+        return [cls(names[key], parse_definition(data, key)) for key, data in stored.items()]
+
+    @classmethod
+    def at_risk(cls, db: RawStore | None, prefix: bytes, span: Span) -> KeyOwner | None:
+        if found := [] if db is None else cls.existing(db, [prefix]):
+            return found[0]
+        absent = cls(prefix[:-1].decode(), None)
+        return absent if absent._has_definition_in(span) else None
+
+    def _has_definition_in(self, span: Span) -> bool:
+        return contains(span, (self._keys.definition, self._keys.definition + b"\0"))
+
+    @cached_property
+    def _table(self) -> TableSchema[bytes]:
+        assert self._definition is not None
+        return UntypedTable(self.name, self._definition)._schema
+
+    def owns(self, key: bytes) -> bool:
+        return super().owns(key) if key.startswith(self._keys.entries[0]) else self._table.id_in(key) is not None
+
+    def can_repair(self, span: Span) -> bool:
+        return overlap(span, self._keys.entries) is None
+
+    @property
+    def needs_repair(self) -> bool:
+        return self._definition is not None and bool(self._definition.maintained())
+
+    def repair(self, db: RawStore, span: Span, on_progress: OnRepairing) -> None:
+        """Only the values of the entries say which records they name, so this scans all of them."""
+        records = overlap(span, self._keys.records)
+        report, done = TableReport(), 0
+        stored = db.scan(records[0], end_of(db, *records), keys_only=True) if records else ()
+        for keys in batched(filter(self.owns, stored), STEP_KEYS, strict=False):
+            for problems in transact_in_parts(db, self._add_entries, [*keys]):
+                report._add(problem for problem in problems if not problem.is_repaired)
+            report.records += len(keys)
+            on_progress(self, done := done + len(keys))
+        if report.records and self.can_repair(span):
+            self._forget_readings(db)
+        start, stop = self._keys.records if records is None or not self.can_repair(span) else records
+        all_entries = db.scan(self._keys.entries[0], end_of(db, *self._keys.entries))
+        for rows in batched(all_entries, PAGE_KEYS, strict=False):
+            entries = [key for key, record_id in rows if start <= self.prefix + record_id < stop]
+            for keys in batched(entries, STEP_KEYS, strict=False):
+                transact_in_parts(db, lambda tx, some: check_entries(tx, self._table, some), [*keys])
+            on_progress(self, done := done + len(rows))
+        if report.found:
+            has_duplicates = any(problem.kind == "duplicate" for problem in report.problems)
+            raise (UniqueViolation if has_duplicates else InvalidRecord)(
+                listed([problem.message for problem in report.problems], report.found),
+                detail={"table": self.name, "key": report.problems[0].key},
+                hint=f"Change or delete those records. Then run `shardkv table verify {self.name} --repair`.",
+            )
+
+    def _add_entries(self, tx: RawTransaction, keys: list[bytes]) -> list[TableProblem]:
+        definition = definition_in(tx, self._table)
+        return [] if definition is None else check_records(tx, self._table, definition.maintained(), keys, repair=True)
+
+    def _forget_readings(self, db: RawStore) -> None:
+        """Plain writes leave no notes, so programs with validators must compare all records again."""
+        known = read_copy(db, self._table).definition.history.readings
+        while marks := known.keys() & (copy := read_copy(db, self._table)).definition.history.readings.keys():
+            replace_readings(db, self._table, copy, dict.fromkeys(marks))
+        if known:
+            delete_unused_notes(db, self._table)
