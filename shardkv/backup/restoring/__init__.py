@@ -1,18 +1,19 @@
 """`backup restore`: chooses a saved state, and brings it back into a running cluster.
 
     states, choice     the backups and moments in a location, and which one to restore
+    empty_states       lists the states that have keys, if that one has none
     successors         warns of a cluster that has replaced the restored one, and of the backups of clones
     restore            the steps: fill a staging keyspace, then swap it in (shardkv/control/commands/restore.py)
     replay             turns a backup and the changes after it into a backup of a later moment (F3)
     clipped_dump       takes the keys of dropped ranges out of a dump
     room, size_limits  check that it fits on the disks, and in the maximum size of its keyspace
-    lasting_size       what remains of a shard after compactions, at least
+    lasting_size       what remains of a shard after compactions, at least, and whether it has a key
     upload             sends the shards to their nodes
     refill_meter       measures how far their followers have come
     way_out            says how to continue after a failure, and how to free what it took
     switch             asks the nodes what they serve, before and after the swap
     put_back, scratch  put back only some keys, by ordinary writes (F4)
-    layer_keys         looks after the tables and queues among those keys
+    layer_keys         repairs the tables, queues and logs among those keys
     lost_keys          chooses the states before accepted losses, and counts what they took
     lost_shards        puts that back, as files under the current ones (F8)
 

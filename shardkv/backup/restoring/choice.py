@@ -166,7 +166,7 @@ def _check_unchanged(
         "  --at latest   the newest stored state, with any mistake in it",
         *([f"  --id {backup.id}   the backup of {format_time(backup.taken_ms)}, without later changes"] * bool(states)),
     ]
-    raise InvalidArgument(f"This restore replaces data, and {problem}", hint=_choose_one(choices))
+    raise InvalidArgument(f"This restore replaces data, and {problem}", hint=choose_one(choices))
 
 
 def _lacking(saved: SavedStates, backup: Manifest, keyspace: str) -> str:
@@ -209,7 +209,7 @@ def _check_cluster(
     raise InvalidArgument(
         f"The newest backup in {saved.location} {reason}.",
         detail={"choices": [each.id for each in backups]},
-        hint=_choose_one(choices),
+        hint=choose_one(choices),
     )
 
 
@@ -240,7 +240,7 @@ def _check_losses(
     raise InvalidArgument(
         f"The newest {'moment' if any(state.moment for state in states) else 'backup'} in {saved.location} was taken "
         f"after a loss of data in {', '.join(names)}, and would only bring back that loss.",
-        hint=_choose_one([*choices, f"  {insisting}   this one, without the lost keys"]),
+        hint=choose_one([*choices, f"  {insisting}   this one, without the lost keys"]),
     )
 
 
@@ -307,7 +307,7 @@ def _lost_cluster(saved: SavedStates, own: str) -> str:
     raise InvalidArgument(
         f"{saved.location} has the data of {len(candidates)} clusters.",
         detail={"choices": [saved.backups_of(each)[-1].id for each in candidates]},
-        hint=_choose_one(_latest_choices(saved, candidates, own)),
+        hint=choose_one(_latest_choices(saved, candidates, own)),
     )
 
 
@@ -367,7 +367,7 @@ def _no_moment(
     if others := {moment.manifest.id: _backup_choice(moment.manifest, "") for moment in moments if moment}:
         reason = "Only another cluster's changes" if id is None else f"Not backup {id}, but only others"
         latest = _latest_choices(saved, [cluster_id], "") if saved.backups_of(cluster_id) else []
-        hint = _choose_one([*others.values(), *latest])
+        hint = choose_one([*others.values(), *latest])
         return InvalidArgument(f"{reason} in {saved.location} reach {shown}.", hint=hint)
     periods = [*dict.fromkeys(f"  {format_time(each.from_ms)} to {format_time(each.to_ms)}" for each in stretches)]
     what = "moment" if keyspace is None else f"moment of keyspace {keyspace!r}"
@@ -386,7 +386,7 @@ def _no_moment(
 # Texts
 
 
-def _choose_one(choices: Iterable[str]) -> str:
+def choose_one(choices: Iterable[str]) -> str:
     return "\n".join(["Nothing was changed. Choose one:", *choices])
 
 

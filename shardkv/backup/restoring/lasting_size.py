@@ -7,7 +7,7 @@ best, the rows that remain are the smallest of all these. The rows of one table 
 
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -19,6 +19,7 @@ from shardkv.backup.restoring.replay import DELETE
 from shardkv.backup.restoring.upload import frames_of
 
 NEVER_MS = 2**62
+KEYS_TRACKED = 10_000
 
 
 class _EqualRows(NamedTuple):
@@ -77,6 +78,29 @@ def _rows_of_table(table: SavedTable, now_ms: int) -> Iterator[_EqualRows]:
     yield _EqualRows(table.size / max(1, table.count), table.count - gone)
 
 
+def has_live_key(saved: SavedShard, dump: Iterable[bytes], prefix: bytes, now_ms: int) -> bool | None:
+    """Return whether a shard has a key with a prefix. None: that depends on its tables. Raises StorageError."""
+    newest: dict[bytes, tuple[int, bool]] = {}
+    try:
+        for each in map(_decode_slice, frames_of(dump)):
+            rows, count = each.rows, len(each.rows.keys)
+            kinds = [rows.kinds] * count if isinstance(rows.kinds, int) else rows.kinds
+            columns = rows.keys, kinds, _numbers(rows.versions, count), _numbers(rows.expiries, count)
+            for key, kind, version, expiry_ms in () if each.records else zip(*columns, strict=True):
+                if key in newest or (len(newest) < KEYS_TRACKED and key.startswith(prefix)):
+                    row = version, kind != DELETE and not 0 < expiry_ms <= now_ms
+                    newest[key] = row if version >= newest.get(key, row)[0] else newest[key]
+    except msgspec.MsgspecError, zstandard.ZstdError, struct.error, ValueError, RecursionError:
+        return None  # the node will say what is wrong with it
+    if any(is_live for _, is_live in newest.values()):
+        return True
+    return None if saved.tables or len(newest) == KEYS_TRACKED else False
+
+
+def _numbers(column: int | bytes, count: int) -> Sequence[int]:
+    return [column] * count if isinstance(column, int) else struct.unpack(f"<{count}Q", column)
+
+
 def expiry_span(saved: SavedShard, dump: Iterable[bytes]) -> tuple[int, int]:
     """Return bounds of the expiries in a shard that a node has accepted. (0, 0): it has none. Raises StorageError."""
     times = []
@@ -101,7 +125,7 @@ def _rows_of_slice(frame: bytes, now_ms: int) -> Iterator[_EqualRows]:
     rows = _decode_slice(frame).rows
     count = len(rows.keys)
     kinds = [rows.kinds] * count if isinstance(rows.kinds, int) else rows.kinds
-    expiries = [rows.expiries] * count if isinstance(rows.expiries, int) else struct.unpack(f"<{count}Q", rows.expiries)
+    expiries = _numbers(rows.expiries, count)
     gone = sum(kind == DELETE or 0 < expiry_ms <= now_ms for kind, expiry_ms in zip(kinds, expiries, strict=True))
     yield _EqualRows(0, gone)
     yield _EqualRows(len(frame) / max(1, count), count - gone)

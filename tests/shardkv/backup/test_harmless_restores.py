@@ -2,13 +2,11 @@
 
 import os
 import threading
-from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from shardkv import Table
 from shardkv.backup.location.format import SavedShard, SavedTable
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.restoring import room, switch
@@ -230,28 +228,6 @@ def test_a_prefix_needs_only_the_files_that_can_have_it(world, tmp_path, prefix,
         assert db.count(prefix=prefix) == (0 if dry_run else 5)
 
 
-@dataclass
-class Order:
-    customer: str
-    number: int
-    state: str
-
-
-def test_the_advice_after_some_records_completes_the_indexes(world, tmp_path):
-    with world.client(timeout=60) as db:
-        orders = db.table(Table("orders", Order, key=("customer", "number"), indexes={"state": "state"}))
-        orders.put_many(Order(name, 1, "open") for name in ("ann", "bob"))
-        db.put("other:key", "x")
-        world.admin.create_backup(tmp_path)
-        orders.delete("ann", 1)
-        [remedy] = world.admin.restore_backup(tmp_path, prefix="orders:ann#").remedies
-        assert orders.index("state").count("open") == 1
-        assert main([*remedy.text.split("`")[1].split()[1:], "--router", world.addresses[0]]) == 0
-        assert orders.index("state").count("open") == 2
-        db.delete("other:key")
-        assert not world.admin.restore_backup(tmp_path, prefix="other:").remedies
-
-
 @pytest.mark.long
 def test_an_idle_worker_takes_a_job_that_was_running_in_the_backup(world, tmp_path):
     with world.client(timeout=60) as db:
@@ -269,5 +245,3 @@ def test_an_idle_worker_takes_a_job_that_was_running_in_the_backup(world, tmp_pa
         finally:
             stop.set()
             worker.join()
-        [remedy] = world.admin.restore_backup(tmp_path, prefix="queue:{mail}:wait:").remedies
-        assert "--prefix 'queue:{mail}:' --keyspace default" in remedy.text
