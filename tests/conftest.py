@@ -31,6 +31,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each new process would compile the sources again
 sys.dont_write_bytecode = False
 
+# No test may ask a cloud's metadata service for keys, or find a server in the profile of whoever runs it.
+os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull)
+
 # tests/servers.sh installs there what Debian does not have.
 os.environ["PATH"] += f":{sys.prefix}/servers/conda/bin"
 os.environ.setdefault("NODE_PATH", f"{sys.prefix}/servers/npm/node_modules")

@@ -6,7 +6,7 @@
     series_parts                  lists only the recent changes, for the commands that keep running
     promotions                    the records with which a standby stops its source
     objects                       the interface of a location, and its form for a directory
-    s3, s3_address, s3_requests, s3_settings, s3_lease
+    s3, s3_address, s3_requests, s3_settings, s3_config_files, s3_lease
                                   its form for S3
     encryption_format, encrypted, key_file
                                   the format of encrypted locations; their form of the interface; the key

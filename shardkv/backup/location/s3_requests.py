@@ -142,7 +142,9 @@ class Requests:
             message = (
                 f"Cannot {action} {where}: there are no keys, and the instance metadata service gave none: {reason}."
             )
-            return (Transient if status >= 500 else Outage)(message, hint=f"{SET_KEYS} Backups do not read ~/.aws.")
+            return (Transient if status >= 500 else Outage)(
+                message, hint=f"{SET_KEYS} Backups take no keys from ~/.aws."
+            )
         if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text and action in ("read", "replace"):
             return MissingObject(f"{where} is missing.")
         if re.search("<Code>(ConditionalRequestConflict|OperationAborted)<", text):  # it met another request

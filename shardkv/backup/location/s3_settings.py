@@ -1,8 +1,10 @@
 """Checks the AWS_ variables, and turns them into arguments of obstore, which reads most of them by itself.
 
+The profile in ~/.aws supplies the endpoint and the CA that no variable sets.
 A variable that obstore would ignore, or panic at, is passed on or refused by name. No message shows a secret.
 """
 
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -11,6 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from shardkv.backup.location.s3_address import S3Address
+from shardkv.backup.location.s3_config_files import read_profile
 from shardkv.errors import InvalidArgument
 
 ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -34,6 +37,7 @@ STORE_OPTIONS = """checksum_algorithm request_payer server_side_encryption sse_b
     sse_customer_key_base64 sse_kms_key_id unsigned_payload virtual_hosted_style_request""".split()  # noqa: SIM905
 """The further options of obstore that a single location can have."""
 VIRTUAL_HOSTS = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"
+TRUE = ("true", "1", "yes", "on", "y")
 SET_KEYS = "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 HINTS = {
@@ -111,25 +115,59 @@ def read_settings(variables: Mapping[str, str]) -> S3Settings:
                 hint="Remove it. For a Kubernetes Secret, encode the key with `echo -n`.",
             )
     for name in REGIONS:
-        if not re.fullmatch(r"[\w.-]*", variables.get(name, ""), re.ASCII):
-            raise InvalidArgument(
-                f"{name} is {variables[name]!r}, which is not a region.", hint="Use one like eu-west-1."
-            )
-    endpoint = _url(variables, ENDPOINTS)
-    for name in ("AWS_USE_FIPS_ENDPOINT", "AWS_USE_DUALSTACK_ENDPOINT"):
-        if is_true(variables, name) and not endpoint:
-            raise InvalidArgument(f"{name} is not supported.", hint="Set AWS_ENDPOINT_URL to that endpoint.")
+        _check_region(name, variables.get(name, ""))
     has_keys = any(name in variables for name in KEYS)
     _check_credentials(variables, has_keys=has_keys)
+    server, ca_bundle = _server(variables)
     options: dict[str, Any] = {
         key: variables[name] for key in CLIENT_OPTIONS if (name := f"AWS_{key.upper()}") in variables
     }
-    if endpoint.lower().startswith("http://"):
+    if server["endpoint"].lower().startswith("http://"):
         options["allow_http"] = True
-    if path := variables.get("AWS_CA_BUNDLE"):
-        options["root_certificate"] = _certificates(path)
-    config = {"endpoint": endpoint, "metadata_endpoint": "" if has_keys else _url(variables, METADATA).rstrip("/")}
+    if ca_bundle:
+        options["root_certificate"] = ca_bundle
+    config = server | {"metadata_endpoint": "" if has_keys else _url(variables, METADATA).rstrip("/")}
     return S3Settings({key: value for key, value in config.items() if value}, options, has_keys)
+
+
+def _server(variables: Mapping[str, str]) -> tuple[dict[str, str], bytes]:
+    """Return the endpoint, with the region if both are the profile's, and the certificates of a private CA."""
+    profile = read_profile(variables)
+    settings = profile.settings or {}
+
+    def setting(key: str, variable: str) -> tuple[str, str]:
+        """Return the name that messages show, and the value."""
+        if variables.get(variable):
+            return variable, variables[variable]
+        return f"{key} in the AWS profile {profile.name}", settings.get(key, "")
+
+    def is_on(key: str) -> bool:
+        return setting(key, f"AWS_{key.upper()}")[1].lower() in TRUE
+
+    server = {"endpoint": _url(variables, ENDPOINTS)}
+    if not server["endpoint"] and not is_on("ignore_configured_endpoint_urls"):
+        if profile.settings is None and profile.name != "default":
+            hint = "Correct AWS_PROFILE, unset it, or set AWS_ENDPOINT_URL."
+            raise InvalidArgument(f"The AWS profile {profile.name} could not be found.", hint=hint)
+        name, url = setting("endpoint_url", ENDPOINTS[1])
+        if url:
+            has_region = any(map(variables.get, REGIONS))
+            server = {
+                "endpoint": _url({name: url}, (name,)),
+                "region": "" if has_region else settings.get("region", ""),
+            }
+            _check_region(f"region in the AWS profile {profile.name}", server["region"])
+    for key in ("use_fips_endpoint", "use_dualstack_endpoint"):
+        if is_on(key) and not server["endpoint"]:
+            name, _ = setting(key, f"AWS_{key.upper()}")
+            raise InvalidArgument(f"{name} is not supported.", hint="Set AWS_ENDPOINT_URL to that endpoint.")
+    name, path = setting("ca_bundle", "AWS_CA_BUNDLE")
+    return server, _certificates(name, path) if path else b""
+
+
+def _check_region(name: str, region: str) -> None:
+    if not re.fullmatch(r"[\w.-]*", region, re.ASCII):
+        raise InvalidArgument(f"{name} is {region!r}, which is not a region.", hint="Use one like eu-west-1.")
 
 
 def hint_for(error: str, default: str) -> str:
@@ -138,7 +176,7 @@ def hint_for(error: str, default: str) -> str:
 
 
 def is_true(variables: Mapping[str, str], name: str) -> bool:
-    return variables.get(name, "").lower() in ("true", "1", "yes", "on", "y")
+    return variables.get(name, "").lower() in TRUE
 
 
 def _url(variables: Mapping[str, str], names: tuple[str, ...]) -> str:
@@ -167,7 +205,7 @@ def _check_credentials(variables: Mapping[str, str], *, has_keys: bool) -> None:
         return
     for name in filter(variables.get, PROFILES):
         raise InvalidArgument(
-            f"{name} is set, but profiles and the files in ~/.aws are not read.",
+            f"{name} is set, but backups take no keys from a profile.",
             hint=f'{SET_KEYS} `eval "$(aws configure export-credentials --format env)"` does that for a profile.',
         )
     if any(all(map(variables.get, names)) for names in ROLES):
@@ -179,11 +217,11 @@ def _check_credentials(variables: Mapping[str, str], *, has_keys: bool) -> None:
         raise InvalidArgument("There are no keys for S3, and AWS_EC2_METADATA_DISABLED is set.", hint=SET_KEYS)
 
 
-def _certificates(path: str) -> bytes:
+def _certificates(name: str, path: str) -> bytes:
     try:
-        data = Path(path).read_bytes()
+        data = Path(os.path.expanduser(path)).read_bytes()
     except OSError as error:
-        raise InvalidArgument(f"Cannot read AWS_CA_BUNDLE, {path}: {error.strerror}.") from None
+        raise InvalidArgument(f"Cannot read {name}, {path}: {error.strerror}.") from None
     if b"-----BEGIN CERTIFICATE-----" not in data:
-        raise InvalidArgument(f"AWS_CA_BUNDLE, {path}, has no certificate in PEM format.")
+        raise InvalidArgument(f"{name}, {path}, has no certificate in PEM format.")
     return data

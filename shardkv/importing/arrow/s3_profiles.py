@@ -1,4 +1,4 @@
-"""The profiles in ~/.aws, which imports and exports read besides the variables of backups. boto3 reads them."""
+"""The keys of a profile in ~/.aws, which imports and exports take besides the settings of backups. boto3 finds them."""
 
 import os
 from collections.abc import Mapping
@@ -9,6 +9,7 @@ lazy import botocore.exceptions
 lazy import botocore.session
 lazy from obstore.auth.boto3 import Boto3CredentialProvider
 
+from shardkv.backup.location.s3_config_files import profile_files
 from shardkv.backup.location.s3_settings import KEYS, PROFILES, REGIONS, S3Settings, is_true, read_settings
 from shardkv.base.extras import require_extras
 from shardkv.errors import InvalidArgument
@@ -20,8 +21,7 @@ _HINT = "Check AWS_PROFILE and the files in ~/.aws, or set AWS_ACCESS_KEY_ID and
 
 def settings_with_profile(variables: Mapping[str, str]) -> S3Settings:
     """Return the settings of backups, with the keys of a profile if the variables have none. Raises InvalidArgument."""
-    files = map(os.path.expanduser, ("~/.aws/credentials", variables.get("AWS_CONFIG_FILE", "~/.aws/config")))
-    has_profile = any(map(variables.get, PROFILES)) or any(map(os.path.exists, files))
+    has_profile = any(map(variables.get, PROFILES)) or any(map(os.path.exists, profile_files(variables)))
     if not has_profile or variables.keys() & KEYS or is_true(variables, "AWS_SKIP_SIGNATURE"):
         return read_settings(variables)
     require_extras(["aws"])
@@ -38,9 +38,8 @@ def settings_with_profile(variables: Mapping[str, str]) -> S3Settings:
     except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError, OSError, ValueError) as error:
         reason = " ".join(str(error).split()).rstrip(".")
         raise InvalidArgument(f"Cannot use the AWS profile: {reason}.", hint=_HINT) from None
-    defaults = {"AWS_ENDPOINT": profile["endpoint_url"]} if "endpoint_url" in profile else {}
     own = dict(zip(KEYS, (keys["access_key_id"], keys["secret_access_key"]), strict=True))
-    settings = read_settings({**defaults, **variables, **own})
+    settings = read_settings({**variables, **own})
     if "region" in profile and not any(map(variables.get, REGIONS)):
         settings.config["region"] = profile["region"]
     return replace(settings, credential_provider=provider)
