@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Self
+lazy import ssl
 
 lazy import redis
 
@@ -38,6 +39,9 @@ class RedisSource:
         self._limits = limits
         self._prefix = prefix
         options = {"password": os.fsencode(os.environ.get(PASSWORD_VARIABLE, "")), **url.options}
+        if url.uses_tls and "ssl_include_verify_flags" not in options:
+            # As redis-cli does, accept a CA without the extensions that Python's strict mode wants.
+            options.setdefault("ssl_exclude_verify_flags", [ssl.VERIFY_X509_STRICT])
         # Without HELLO and CLIENT SETINFO, which old servers and proxies lack. The pool's connections never retry.
         pool = redis.ConnectionPool(
             **options, protocol=2, driver_info=None, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
@@ -210,8 +214,9 @@ class RedisSource:
             hint = "Check that it runs there. If it uses TLS, write rediss://."
             if self.url.uses_tls:
                 hint = (
-                    "Check that it runs there, with TLS. For a private CA, add ?ssl_ca_certs=FILE to the URL, and for "
-                    "a client certificate &ssl_certfile=FILE&ssl_keyfile=FILE. ?ssl_cert_reqs=none trusts any server."
+                    "Check that it runs there, with TLS, and that its certificate names that host. For a private CA or "
+                    "a self-signed certificate, add ?ssl_ca_certs=FILE to the URL, and for a client certificate "
+                    "&ssl_certfile=FILE&ssl_keyfile=FILE."
                 )
             raise UnavailableError(f"Cannot read from {self.url}: {str(error).rstrip('.')}.", hint=hint) from None
         except redis.InvalidResponse, ValueError, RecursionError:

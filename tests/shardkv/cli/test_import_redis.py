@@ -124,7 +124,8 @@ def test_tls_verifies_the_server_and_presents_a_certificate(target, tmp_path):
     with redis_server(tmp_path, *tls) as plain, redis.Redis("127.0.0.1", plain) as theirs:
         theirs.set("a", 1)
         url = f"rediss://127.0.0.1:{port}"
-        assert "certificate verify failed" in import_(url)[1]
+        refusal = import_(url)[1]
+        assert "certificate verify failed" in refusal and "ssl_cert_reqs" not in refusal
         assert "write rediss://" in import_(url.replace("rediss", "redis"))[1]
         login, by_name = f"ssl_certfile={cert}&ssl_keyfile={key}", f"rediss://localhost:{port}"
         assert import_(f"{url}?ssl_ca_certs={cert}&{login}")[0] == 0
@@ -136,6 +137,23 @@ def test_tls_verifies_the_server_and_presents_a_certificate(target, tmp_path):
         assert "No cipher" in import_(f"{url}?ssl_ciphers=s3cr&{login}")[1]
         assert "No such file" in import_(f"{url}?ssl_ca_certs={cert}.missing")[1]
     assert db.get("a") == b"1"
+
+
+@needs("redis-server")
+@needs("openssl")
+def test_a_ca_needs_no_key_usage(target, tmp_path):
+    import_, port = target[0], free_port()
+    create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    signed = "-CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    for name, more in {"ca": "", "other": "", "redis": signed}.items():
+        command = f"{create} -subj /CN={name} -keyout {name}.key -out {name}.pem {more}"
+        subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    tls = f"--tls-port {port} --tls-cert-file {tmp_path}/redis.pem --tls-key-file {tmp_path}/redis.key"
+    with redis_server(tmp_path, *tls.split(), "--tls-auth-clients", "no"):
+        url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={tmp_path}"
+        assert import_(f"{url}/ca.pem")[0] == 0
+        for refused in (f"{url}/other.pem", f"{url}/ca.pem&ssl_include_verify_flags=VERIFY_X509_STRICT"):
+            assert "certificate verify failed" in import_(refused)[1]
 
 
 @needs("redis-server")
