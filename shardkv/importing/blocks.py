@@ -118,11 +118,18 @@ class JsonBlock(RecordBlock):
 
 
 class CellBlock(RecordBlock):
-    """Rows of CSV or TSV. `rows`: a cell for each of the `names`."""
+    """Rows of CSV or TSV. `rows`: a cell for each of the `names`. `unnamed`: those that a row lacks if it is empty."""
 
-    def __init__(self, names: list[str], rows: list[list[str]], lines: Sequence[int], ends: Sequence[int]) -> None:
+    def __init__(
+        self, names: list[str], rows: list[list[str]], lines: Sequence[int], ends: Sequence[int], unnamed: list[str]
+    ) -> None:
         super().__init__(lines, ends)
         self._columns: dict[str, list[Any]] = dict(zip(names, map(list, zip(*rows, strict=True)), strict=False))
+        for name in unnamed if rows else ():
+            if not any(self._columns[name]):
+                del self._columns[name]
+            elif not all(self._columns[name]):
+                raise ValueError("only some rows have a column")
 
     @cached_property
     def names(self) -> set[str]:

@@ -1,56 +1,52 @@
-"""Compares --columns with the columns of an input, before its first row is stored.
+"""Compares --columns and --ignore with the columns of an input, before its first row is stored.
 
-The files of an import are checked together. A pipe or a DataFrame can be read only once, so its part checks itself.
+Invariant: each of their names is a column of at least one row. The search reads only until it has found them all.
 """
 
-from collections.abc import Iterable
-from contextlib import suppress
-from typing import NamedTuple
+from collections.abc import Sequence
+from contextlib import closing
+from functools import partial
+from itertools import batched
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.rows import FolderColumns, listed
-lazy from shardkv.importing.parts import RowRules
+from shardkv.importing.rows import folded, listed
+from shardkv.importing.tasks import TaskMap, run_tasks
+lazy from shardkv.importing.parts import InputPart, RowRules
 
-TOP_LEVEL_HINT = "Check the spelling. --columns takes only columns of the top level."
-
-
-class ColumnFindings(NamedTuple):
-    """The result for one file or DataFrame."""
-
-    warnings: list[str]
-    names: tuple[str, ...]
-    """Its first columns, for a message."""
-    keeps_any: bool
+FILES_AT_ONCE = 32
+"""Workers search this many files together, if the first one lacks a name."""
 
 
-def check_columns(
-    name: str, rows: Iterable[tuple[str, ...]], rules: RowRules, above: FolderColumns, *, is_header: bool
-) -> ColumnFindings | None:
-    """Return the findings, or None if there are no rows. Raises InvalidArgument for a typo in the fields of a table.
-
-    `rows`: the names in a header or schema, or in each record of JSON. It takes only as many as it needs.
-    """
-    given = rules.table.fields_named(above) if rules.table else {}
-    choice = rules.choice(above)
-    findings = None
-    for names in rows:
-        keeps_any = True
-        with suppress(ValueError):  # the reader reports an ambiguous name, with its line
-            keeps_any = bool(choice.kept(names) or given)
-        if findings is None:
-            if rules.table and (typos := rules.table.unknown(choice.missing())):
-                raise InvalidArgument(
-                    f"--columns has {listed(typos)}, which is neither a column of {name} nor a field of the table.",
-                    hint=f"{TOP_LEVEL_HINT} `shardkv table show {rules.table.name}` lists the fields.",
-                )
-            findings = ColumnFindings(choice.warnings(["--columns"]) if is_header else [], names[:9], keeps_any)
-        if keeps_any:
-            return findings._replace(keeps_any=True)
-    return findings
+def check_columns(parts: Sequence[InputPart], rules: RowRules, task_map: TaskMap | None) -> None:
+    """Raise InvalidArgument for a name that no part has. An input without rows has nothing to compare."""
+    columns = [name for name in rules.options.columns if name.strip()] or rules.options.columns
+    if columns and {*map(folded, columns)} <= {*map(folded, rules.options.ignore)}:
+        raise InvalidArgument("--ignore leaves nothing of --columns.", hint="Pass only one of them.")
+    missing = frozenset((*columns, *rules.options.ignore))
+    files = list({part.name: part for part in parts}.values())
+    example = ""
+    for group in [files[:1], *batched(files[1:], FILES_AT_ONCE if task_map else 1, strict=False)]:
+        if not missing:
+            return
+        for number, (own, names) in run_tasks(task_map, partial(_search, rules, missing), group):
+            missing &= own
+            if names and not example:
+                example = f"{group[number].name} has {listed(names)}"
+    for option, given in (("--columns", columns), ("--ignore", rules.options.ignore)):
+        if example and (names := tuple(name for name in given if name in missing)):
+            raise InvalidArgument(
+                f"No row has the column {listed(names)} of {option}. {example}.",
+                hint=f"Correct the name, or omit it. {option} takes only columns of the top level.",
+            )
 
 
-def nothing_left_error(name: str, findings: ColumnFindings, rules: RowRules) -> InvalidArgument:
-    return InvalidArgument(
-        f"--columns {listed(rules.options.columns)} leaves nothing of {name}, which has {listed(findings.names)}.",
-        hint=TOP_LEVEL_HINT,
-    )
+def _search(rules: RowRules, missing: frozenset[str], part: InputPart) -> tuple[frozenset[str], tuple[str, ...]]:
+    """Return the names that this part lacks too, and its first columns."""
+    choice = rules.choice(part.columns_above)
+    first: tuple[str, ...] = ()
+    with closing(part.column_names(rules)) as layouts:
+        for names in layouts:
+            first = first or names[:9]
+            if not (missing := missing - choice.matched(names)):
+                break
+    return missing, first

@@ -67,3 +67,9 @@ class ColumnChoice:
             for option in options
             if (missing := self.missing(option))
         ]
+
+    def matched(self, columns: Sequence[str]) -> set[str]:
+        """Return the names of both options that stand for one of these columns."""
+        present = self._given.union(map(folded, columns))
+        named = {name for name in (*self._columns, *self._ignore) if folded(name) in present}
+        return named.union(self.by_field(columns))

@@ -6,11 +6,13 @@ Invariant: an 8-bit encoding is never guessed, because every guess would succeed
 import codecs
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, cast
+lazy import bz2
+lazy import lzma
 
 lazy from xopen import xopen
 
@@ -18,7 +20,8 @@ from shardkv.base.text_files import MARKED, unicode_encoding
 from shardkv.errors import InvalidArgument, ShardKVError
 
 CHUNK_BYTES = 256 * 1024
-HEAD_BYTES = 256
+HEAD_BYTES = 512
+"""The header of a tar archive."""
 SKIPPABLE_FRAME = rb"[\x50-\x5f]\x2a\x4d\x18"
 """zstd may start with one, as the files of pzstd do. xopen does not recognize it."""
 COMPRESSED = rb"\x1f\x8b|\x28\xb5\x2f\xfd|\xfd7zXZ\0|BZh[1-9](?:1AY&SY|\x17rE8P\x90)|" + SKIPPABLE_FRAME
@@ -31,8 +34,15 @@ ARROW = rb"ARROW1\0\0|\xff\xff\xff\xff"
 """A file, which is also Feather of version 2, or a stream."""
 _AS_A_FILE = "Name the file itself, without a pipe, compression or --format."
 _CONVERT = "Convert it to Parquet or CSV."
+_UNPACK = "Unpack it, and import its files or their folder."
 NOT_TEXT = {
-    rb"PK\x03\x04": ("a workbook or another zip archive", "Save the sheet as CSV, or unpack the archive."),
+    rb"(?s).{257}ustar(?:\x0000|  \0)": ("a tar archive", _UNPACK),
+    rb"7z\xbc\xaf\x27\x1c": ("a 7z archive", _UNPACK),
+    rb"Rar!\x1a\x07": ("a RAR archive", _UNPACK),
+    rb"PK\x03\x04|PK\x05\x06|PK\x07\x08": (
+        "a workbook or another zip archive",
+        "Save the sheet as CSV, or unpack the archive.",
+    ),
     rb"\xd0\xcf\x11\xe0": ("an Excel workbook", "Save the sheet as CSV."),
     rb"PAR1\x15": ("Parquet", _AS_A_FILE),
     ARROW: ("in the format of Arrow", _AS_A_FILE),
@@ -43,6 +53,10 @@ NOT_TEXT = {
     rb"SQLite format 3\0": ("a database of SQLite", _CONVERT),
     COMPRESSED: ("compressed twice", "Unpack it once, and import the result."),
     rb"\x04\x22\x4d\x18": ("compressed with LZ4", "Run `lz4cat FILE | shardkv import -`."),
+    rb"\x1f\x9d|LZIP\x01|\x89LZO\0|\x5d\0\0.\0|\xff\x06\0\0sNaPpY": (
+        "compressed with compress, lzip, lzop, lzma or Snappy",
+        "Unpack it, and import the result.",
+    ),
     rb"(?:#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n|file \S+ seq \d+ type [bhi]\b|(?s:REDIS.*aof-\w+\xc0\x01)": (
         "an AOF file of Redis",
         _FROM_REDIS.format("--appendonly yes") + " FOLDER contains appendonlydir or appendonly.aof.",
@@ -115,7 +129,6 @@ class _Source(io.RawIOBase):
 
     def __init__(self, head: bytes, chunks: Iterator[bytes]) -> None:
         self._head, self._chunks = head, chunks
-        self.has_ended = False
         self._rest = memoryview(b"")
 
     def readable(self) -> bool:
@@ -126,7 +139,6 @@ class _Source(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         self._rest = self._rest or memoryview(next(self._chunks, b""))
-        self.has_ended = not self._rest
         size = min(len(buffer), len(self._rest))
         buffer[:size], self._rest = self._rest[:size], self._rest[size:]
         return size
@@ -137,16 +149,30 @@ def _decompress(file: BinaryIO, detected: list[str]) -> Iterator[bytes]:
     if not re.match(COMPRESSED, head):
         yield from chunks
         return
-    source, is_zstd = _Source(head, chunks), re.match(SKIPPABLE_FRAME, head)
-    opened: Any = xopen(cast(BinaryIO, source), "rb", threads=0, format="zst" if is_zstd else None)
     detected.append("compression")
     try:
-        yield from iter(partial(opened.read1, CHUNK_BYTES), b"")
+        if head.startswith((b"\xfd", b"B")):
+            yield from _streams(bz2.BZ2Decompressor if head.startswith(b"B") else lzma.LZMADecompressor, chunks)
+        else:
+            form: Any = "zst" if re.match(SKIPPABLE_FRAME, head) else None
+            opened: Any = xopen(cast(BinaryIO, _Source(head, chunks)), "rb", threads=0, format=form)
+            yield from iter(partial(opened.read1, CHUNK_BYTES), b"")
     except EOFError:
         raise Undecodable("the compressed data is cut off", _COPY_AGAIN) from None
     except Exception as error:  # each format has its own class of errors
         if isinstance(error, ShardKVError | MemoryError) or getattr(error, "errno", None):
             raise
         raise Undecodable(f"the compressed data is damaged ({error})", _COPY_AGAIN) from None
-    if not source.has_ended:  # the readers of xz and bzip2 stop silently before a damaged stream
-        raise Undecodable("the compressed data is damaged", _COPY_AGAIN)
+
+
+def _streams(new_stream: Callable[[], Any], chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Decompress xz or bzip2. Their file objects fail at the zeros that may pad a stream, and ignore a damaged one."""
+    stream = None
+    for chunk in chunks:
+        data = chunk
+        while (stream and (data or not stream.needs_input)) or (not stream and (data := data.lstrip(b"\0"))):
+            stream = stream or new_stream()
+            yield stream.decompress(data, CHUNK_BYTES)
+            data, stream = (stream.unused_data, None) if stream.eof else (b"", stream)
+    if stream:
+        raise EOFError

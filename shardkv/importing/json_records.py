@@ -1,4 +1,4 @@
-"""The records of JSON lines, and of a JSON array, which is read one object at a time.
+"""The records of JSON: objects that follow each other, usually one on each line, or arrays of objects.
 
 Invariants: fields keep their JSON text, and duplicate names are rejected. `whole` means that rows are stored whole.
 """
@@ -21,7 +21,10 @@ from shardkv.limits import Limits
 DEPTH_MAX = 10_000
 LONG_CHARACTERS = 2 * COLUMNS_MAX
 """The columns of a longer record are checked before it is parsed, which takes up to 30 times its size."""
-_NOT_SPACE = re.compile(rb"[^ \t\r\n]")
+_MARK = BOM.encode()
+_SPACE = re.compile(rb"(?:[ \t\r\n]++|%b)*+" % _MARK)
+"""Each of several joined files may start with a byte order mark."""
+_ANOTHER_OBJECT = re.compile(rb"(?:[ \t]|%b)*+\{" % _MARK)
 _FLAT = rb'[^"{}]++|"(?:[^"\\]++|\\.)*+"'
 _TO_BRACE = re.compile(rb"(?:%b|\{(?:%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
 """Text up to the next brace that is neither in a string nor part of an innermost object."""
@@ -30,35 +33,55 @@ _ESCAPED_COLON = re.compile(rb"\\u003[aA]")
 
 
 def line_records(lines: Lines, *, whole: bool) -> Iterator[tuple[Columns, str]]:
-    """Iterate over the fields of the object on each line, and its text."""
-    for line in lines:
-        text = line.removeprefix(BOM).rstrip("\r\n")  # each of several joined files may start with a mark
-        if text and not text.isspace():
+    """Iterate over the fields of each object, and its text. Objects may share a line, or span several."""
+    while symbol := _next_symbol(lines):
+        size = _object_size(lines, is_item=False) if symbol == b"{" else 1
+        if not _is_followed(lines, size):
+            size = lines.line_end(size - 1)
+        text = lines.take_text(size).rstrip("\r\n")
+        if not text.isspace():
             yield _parse(text, lines, whole=whole), text
+
+
+def _is_followed(lines: Lines, size: int) -> bool:
+    """Return whether another object starts on the line where the first `size` bytes end."""
+    while _space_end(lines, size) + len(_MARK) > len(lines.ahead):
+        if lines.ahead.find(lines.newline, size - 1) >= 0 or not lines.read_more():
+            break
+    return lines.ahead.startswith(b"}", size - 1) and _ANOTHER_OBJECT.match(lines.ahead, size) is not None
+
+
+def _space_end(lines: Lines, start: int) -> int:
+    found = _SPACE.match(lines.ahead, start)
+    assert found is not None
+    return found.end()
 
 
 def array_records(lines: Lines, *, start: int, whole: bool) -> Iterator[tuple[Columns, str]]:
     """Iterate over the fields of each object, and its text. `lines` is at the offset `start`, or after an object."""
-    if lines.offset == start:
-        _take_symbol(lines)
-        symbol = _take_symbol(lines) if _next_symbol(lines) == b"]" else b","
-    else:
-        symbol = _take_symbol(lines)
+    if lines.offset != start:
+        yield from _items(lines, _take_symbol(lines), whole=whole)
+    while symbol := _take_symbol(lines):
+        if symbol != b"[":
+            raise lines.bad("text follows the JSON array", "Only another array can follow it.")
+        yield from _items(lines, _take_symbol(lines) if _next_symbol(lines) == b"]" else b",", whole=whole)
+
+
+def _items(lines: Lines, symbol: bytes, *, whole: bool) -> Iterator[tuple[Columns, str]]:
+    """Read the rest of an array. `symbol`: the comma or bracket that was taken last."""
     while symbol == b"," and (symbol := _next_symbol(lines)):
         if symbol != b"{":
             _take_symbol(lines)
             if symbol == b"]":
                 raise lines.bad("the JSON array ends with a comma", "Remove the comma.")
             raise lines.bad("it is not a JSON object", "Each item of the array must be an object.")
-        text = lines.take_text(_object_size(lines))
+        text = lines.take_text(_object_size(lines, is_item=True))
         yield _parse(text, lines, whole=whole), text
         symbol = _take_symbol(lines)
     if not symbol:
         raise lines.bad("the file ends inside the JSON array", "Check that the file is complete.")
     if symbol != b"]":
         raise lines.bad("a comma is missing in the JSON array")
-    if _take_symbol(lines):
-        raise lines.bad("text follows the JSON array", "Import one array at a time.")
 
 
 def line_block(lines: Lines, records_max: int) -> RecordBlock:
@@ -107,12 +130,11 @@ def _parse_all(texts: list[bytes]) -> list[dict[str, Any]]:
 
 def _next_symbol(lines: Lines) -> bytes:
     """Take white space, and return the next byte without taking it; b"" at the end."""
-    while (found := _NOT_SPACE.search(lines.ahead)) is None:
-        lines.take(len(lines.ahead))
-        if not lines.read_more():
-            return b""
-    if found.start():
-        lines.take(found.start())
+    while True:
+        if size := _space_end(lines, 0):
+            lines.take(size)
+        if len(lines.ahead) >= len(_MARK) or not lines.read_more():
+            break
     return bytes(lines.ahead[:1])
 
 
@@ -120,15 +142,22 @@ def _take_symbol(lines: Lines) -> bytes:
     return bytes(lines.take(len(_next_symbol(lines))))
 
 
-def _object_size(lines: Lines) -> int:
+def _object_size(lines: Lines, *, is_item: bool) -> int:
     """Return the size of the object that starts `lines.ahead`. For a broken one, enough to make the parser say why."""
+
+    def cut_off_at(size: int) -> int:
+        """Outside of an array, an object that is open where the next line starts one is a broken line of JSON lines."""
+        line = lines.ahead.find(lines.newline, 0, size) + 1
+        return line if line and not is_item and lines.ahead.startswith(b"{", line) else 0
+
     size = depth = 1
     while 0 < depth <= DEPTH_MAX:
         if found := _TO_BRACE.match(lines.ahead, size):
             size, depth = found.end(), depth + (1 if found[1] == b"{" else -1)
-        elif not lines.read_more():
-            return len(lines.ahead)
-    return size
+        elif cut_off_at(len(lines.ahead)) or not lines.read_more():
+            size = len(lines.ahead)
+            break
+    return cut_off_at(size) or size
 
 
 def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
@@ -145,7 +174,7 @@ def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
     except json.JSONDecodeError as error:
         raise lines.bad(
             f"it is not JSON ({error.msg.removesuffix(' at')} at character {error.colno})",
-            "The file must have one object per line, or one array of objects.",
+            "The file must have one object after another, or an array of objects.",
             line=lines.number + error.lineno - 1,
         ) from None
     except msgspec.DecodeError:

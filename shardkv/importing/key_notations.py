@@ -1,10 +1,11 @@
-"""Notices parts that write the same id or instant differently in their keys, such as 2 and 2.0. Pure.
+"""Refuses parts that write the same id or instant differently in their keys, such as 2 and 2.0. Pure.
 
 A column has one type throughout a part, so a few rows of each batch stand for it.
 """
 
 import re
 
+from shardkv.errors import InvalidArgument
 from shardkv.importing.rows import quoted
 
 SAMPLE_ROWS = 8
@@ -31,19 +32,15 @@ def add_notations(notations: Notations, samples: list[tuple[str, str]]) -> None:
 class KeyNotations:
     def __init__(self) -> None:
         self._first: dict[tuple[str, str], tuple[str, dict[str, str]]] = {}
-        self._warned: set[str] = set()
 
-    def warnings(self, part: str, notations: Notations) -> list[str]:
-        """Compare a part with the first one that has the same kind in a column."""
-        warnings = []
+    def check(self, part: str, notations: Notations) -> None:
+        """Compare a part with the first one that has the same kind in a column. Raises InvalidArgument."""
         for (column, kind), own in notations.items():
             first, theirs = self._first.setdefault((column, kind), (part, own))
-            if first != part and column not in self._warned and own.keys().isdisjoint(theirs):
-                self._warned.add(column)
-                remedy = f"write {{{column}:.0f}} in --key, or " * (kind == "id")
-                warnings.append(
-                    f"Warning: one {kind} may have got two keys. The column {quoted(column)} has "
-                    f"{min(theirs.values())} in {first}, but {min(own.values())} in {part}. Delete these keys. Then "
-                    f"{remedy}give the column one type in all files, and import them again."
+            if first != part and own.keys().isdisjoint(theirs):
+                template = f", or write {{{column}:.0f}} in --key" * (kind == "id")
+                raise InvalidArgument(
+                    f"The column {quoted(column)} has {min(theirs.values())} in {first}, but {min(own.values())} in "
+                    f"{part}, so one {kind} could get two keys.",
+                    hint=f"Give the column one type everywhere{template}. To keep both forms, import each separately.",
                 )
-        return warnings

@@ -55,13 +55,15 @@ class Lines:
             self.newline = b"\r"
 
     def __iter__(self) -> Iterator[str]:
-        while True:
-            size = self.ahead.find(self.newline) + 1
-            if not size and self.read_more():
-                continue
-            if not self.ahead:
-                return
-            yield self.take_text(size or len(self.ahead))
+        while size := self.line_end():
+            yield self.take_text(size)
+
+    def line_end(self, start: int = 0) -> int:
+        """Return the size of `ahead` through the first newline from `start`, or to the end of the file."""
+        while not (size := self.ahead.find(self.newline, start) + 1):
+            if not self.read_more():
+                return len(self.ahead)
+        return size
 
     def read_more(self) -> bool:
         """Extend `ahead`, which holds an incomplete row. Returns False at the end of the file."""

@@ -32,8 +32,9 @@ def run_parts[R](
     notations = KeyNotations()
     for number, (receipt, report) in run_tasks(task_map, task, parts):
         part = parts[number]
+        notations.check(part.name, report.notations)
         yield part, receipt
-        meter.advance(part.size, report.rows, report.notes + notations.warnings(part.name, report.notations))
+        meter.advance(part.size, report.rows, report.notes)
 
 
 def _run_part[R](

@@ -5,9 +5,10 @@ Invariant: the part of a file is a small value without a secret, and gives the s
 
 import os
 import sys
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import chain
 from tempfile import SpooledTemporaryFile
@@ -16,13 +17,12 @@ from typing import BinaryIO, ClassVar, cast
 from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.column_check import ColumnFindings, check_columns, nothing_left_error
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.reader import ColumnReader, ImportBatch, ImportReader, ReadOptions, format_of_name
 from shardkv.importing.rereading import Rereadable
 from shardkv.importing.rows import FolderColumns
-from shardkv.importing.table import DelimitedFile
 from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
 lazy from shardkv.importing.arrow.objects import is_same_object, open_object
@@ -33,6 +33,7 @@ BATCH_BYTES = 4 * 1024 * 1024
 S3 = "s3://"
 
 Batches = Generator[ImportBatch]
+ColumnNames = Generator[tuple[str, ...]]
 
 
 type TableRules = RecordRules
@@ -137,17 +138,14 @@ class InputPart(ABC):
         """Return this part with all its rows, even if it was resumed."""
         return self
 
-    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
-        """Compare --columns with the part's file. None: it has no rows, or can be read only once."""
-        return None
+    def column_names(self, rules: RowRules) -> ColumnNames:
+        """Yield the names in the header or schema of the part's file, or those of one record after another."""
+        yield from ()
 
-    def check_alone(self, findings: ColumnFindings | None, rules: RowRules, note: Note) -> None:
-        """Act on the findings of a part that can be read only once."""
-        if findings is not None:
-            if not findings.keeps_any:
-                raise nothing_left_error(self.name, findings, rules)
-            for warning in findings.warnings:
-                note(self.named(warning))
+    def first_keys(self, rules: RowRules) -> list[tuple[str, str]]:
+        """Return the `key_samples` of the first rows. Requires: the part can be read again."""
+        with closing(self.batches(rules, lambda text: None)) as batches:
+            return next(batches, ImportBatch()).key_samples
 
     def named(self, note: str) -> str:
         """Return a note about this part as the user sees it."""
@@ -173,6 +171,8 @@ class TextPart(InputPart):
         self.file = file
         self._is_alone = is_alone
         self._offset = self._rows_before = 0
+        self._pipe: AbstractContextManager[BinaryIO] | None = None
+        """A pipe that `column_names` has opened and rewound."""
         self.format = (format_of_name(file.name) or "").removesuffix("l").upper() or "text"
         if is_alone:
             self.label = self.unit
@@ -198,33 +198,31 @@ class TextPart(InputPart):
     def named(self, note: str) -> str:
         return note if self._is_alone else super().named(note)
 
-    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
-        if self.file.modified_ns is None:
-            return None
-        with self.file.open(may_change=self._is_alone) as stream:
-            return self._check_stream(stream, rules)
-
-    def _check_stream(self, stream: BinaryIO, rules: RowRules) -> ColumnFindings | None:
-        reader = self.reader_of(stream, rules)
-        records = (reader if isinstance(reader, ColumnReader) else reader.reader).records
-        rows = [records.names] if isinstance(records, DelimitedFile) else (columns for columns, _ in records)
-        names = (tuple(dict.fromkeys((*own, *self.file.columns))) for own in rows)
-        return check_columns(self.name, names, rules, self.columns_above, is_header=isinstance(records, DelimitedFile))
+    def column_names(self, rules: RowRules) -> ColumnNames:
+        with self.file.open(may_change=self._is_alone) if self.file.modified_ns is not None else self._peek() as stream:
+            reader = self.reader_of(stream, rules)
+            for names in (reader if isinstance(reader, ColumnReader) else reader.reader).column_names():
+                yield (*names, *self.file.columns)
 
     @contextmanager
-    def _open_checked(self, rules: RowRules, note: Note) -> Iterator[BinaryIO]:
-        with self.file.open(may_change=self._is_alone, reads_all=True) as stream:
-            if self.file.modified_ns is not None or not rules.options.columns:
-                yield stream
-                return
-            with SpooledTemporaryFile(BATCH_BYTES) as spool:
-                pipe = Rereadable(stream, spool)
-                self.check_alone(self._check_stream(cast(BinaryIO, pipe), rules), rules, note)
-                pipe.rewind()
-                yield cast(BinaryIO, pipe)
+    def _peek(self) -> Iterator[BinaryIO]:
+        """Open the pipe, and keep it for `batches`, together with what the block reads."""
+        files = ExitStack()
+        weakref.finalize(self, files.close)
+        spool = files.enter_context(SpooledTemporaryFile(BATCH_BYTES))  # noqa: SIM115
+        pipe = Rereadable(files.enter_context(self.file.open()), spool)
+        self._pipe = nullcontext(cast(BinaryIO, pipe))
+        try:
+            yield cast(BinaryIO, pipe)
+        finally:
+            pipe.rewind()
+
+    def first_keys(self, rules: RowRules) -> list[tuple[str, str]]:
+        with self.file.open() as stream:
+            return next(self.reader_of(stream, rules).batches(SAMPLE_ROWS, BATCH_BYTES)).key_samples
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
-        with self._open_checked(rules, note) as stream:
+        with self._pipe or self.file.open(may_change=self._is_alone, reads_all=True) as stream:
             reader = self.reader_of(stream, rules)
             if not (reader.lines.offset or reader.lines.ahead):
                 note(f"Warning: {self.name} is empty.")

@@ -29,6 +29,7 @@ from shardkv.importing.rows import (
     check_sizes,
     folded,
     format_column,
+    listed,
     stored_row,
     with_columns,
 )
@@ -51,7 +52,7 @@ class ReadOptions:
     encoding: str | None = None
     quotes: str | None = None
     header_line: int | None = None
-    skip_spaces: bool = False
+    skip_spaces: bool | None = None
     keep_headers: bool = False
     ttl: float | None = None
     """Seconds, for rows without an expiry of their own."""
@@ -107,9 +108,11 @@ class ColumnReader:
         self.records: Iterable[tuple[Columns, str]]
         self.parse_block: Callable[[int], RecordBlock]
         header = _header_of(lines, [*needed, *likely], options)
-        if likely and not (header and header.complete):
-            header = _header_of(lines, needed, options)
+        is_guessed = not (needed or likely or options.header_line)
+        if likely and not (header and (header.complete or header.doubted_line)):
+            header, is_guessed = _header_of(lines, needed, options), not (needed or options.header_line)
         if header:
+            _refuse_doubts(name, header, [*needed, *likely])
             self.records = DelimitedFile(
                 lines,
                 header,
@@ -119,9 +122,11 @@ class ColumnReader:
                 keep_headers=options.keep_headers,
                 spreadsheet=spreadsheet,
             )
+            if is_guessed:
+                self.records.refuse_titles()
             self.records.require(needed, hint)
             self.parse_block = self.records.block
-            form = f"columns separated by {DELIMITERS.get(header.delimiter, repr(header.delimiter))}"
+            form = f"columns separated by {_called(header.delimiter)}"
         elif lines.ahead.lstrip().startswith(b"["):
             self.records, form = array_records(lines, start=lines.offset, whole=whole), "a JSON array"
             self.parse_block = partial(array_block, lines)
@@ -131,6 +136,22 @@ class ColumnReader:
         plain = form == "JSON lines" and not lines.detected and format_of_name(name) in (None, "jsonl")
         self.detected = "" if plain else ", ".join([*lines.detected, form])
         """A description of the file; empty for plain JSON lines."""
+
+    def column_names(self) -> Iterator[tuple[str, ...]]:
+        """Yield the names in the header, or those of the next records of JSON. This consumes the records."""
+        if isinstance(self.records, DelimitedFile):
+            yield tuple(self.records.names)
+            return
+        single_until = 0
+        for columns, _ in self.records:
+            yield tuple(columns)
+            if self.lines.offset >= single_until:
+                try:
+                    if block := self.parse_block(BLOCK_BYTES):
+                        self.lines.take(block.ends[-1])
+                        yield tuple(block.names)
+                except ValueError:
+                    single_until = self.lines.offset + min(len(self.lines.ahead), BLOCK_BYTES)
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""
@@ -193,9 +214,6 @@ class ImportReader(ColumnReader):
         needed = [each for each in needed if folded(each) not in map(folded, self._added)]
         self._prefix = options.prefix.encode(errors="surrogateescape")
         super().__init__(file, name, options, needed, whole=options.key is not None or bool(choice), limits=limits)
-        is_header_guessed = template is not None and template.counts_rows and not needed and not options.header_line
-        if is_header_guessed and isinstance(self.records, DelimitedFile):
-            self.records.refuse_titles()
 
     def __iter__(self) -> Iterator[ImportRow]:
         for columns, text in self.records:
@@ -227,7 +245,7 @@ class ImportReader(ColumnReader):
         return [(name, format_column(name, self._last_columns, spec)) for _, name, spec in self._template.parts if name]
 
     def notes(self) -> list[str]:
-        return super().notes() + self._warnings + self._choice.warnings()
+        return super().notes() + self._warnings
 
     def batches(self, rows_max: int, bytes_min: int) -> Iterator[ImportBatch]:
         """Iterate over the same rows, much faster. After each batch but the last, `lines` is at the end of its rows.
@@ -288,6 +306,27 @@ class ImportReader(ColumnReader):
         return True
 
 
+def _called(delimiter: str) -> str:
+    return DELIMITERS.get(delimiter, repr(delimiter))
+
+
+def _refuse_doubts(name: str, header: HeaderPlace, needed: list[str]) -> None:
+    first, later = header.lines_above + 1, header.doubted_line
+    if later:
+        found = f"has {listed(needed)}" if needed else "may be the header"
+        raise BadRow(
+            f"{name}, line {first}: it looks like a row, but is above line {later}, which {found}.",
+            detail={"line": first},
+            hint=f"If it is a row, move the header to the top. If it is a title, pass --header-line {later}. If it is "
+            f"the header, pass --header-line {first}, and check the names of its columns.",
+        )
+    if header.rival:
+        raise BadRow(
+            f"The columns of {name} may be separated by {_called(header.delimiter)} or by {_called(header.rival)}.",
+            hint="Name the right one with --delimiter, as in --delimiter ';' or --delimiter tab.",
+        )
+
+
 def _header_of(lines: Lines, needed: list[str], options: ReadOptions) -> HeaderPlace | None:
     """Return the header of a table, or None if the file is JSON."""
     if options.format == "jsonl":
@@ -296,15 +335,24 @@ def _header_of(lines: Lines, needed: list[str], options: ReadOptions) -> HeaderP
     text, newline = lines.ahead.decode(errors="replace"), lines.newline.decode()
     sample = [line + newline for line in text.split(newline)]
     if options.header_line:
-        sample = sample[options.header_line - 1 : options.header_line]
+        sample = sample[options.header_line - 1 :]
     usual = "\t" if form == "tsv" else ","
-    header = find_header(sample, needed, usual=usual, delimiter=options.delimiter, skip_spaces=options.skip_spaces)
+    header = find_header(
+        sample,
+        needed,
+        usual=usual,
+        delimiter=options.delimiter,
+        skip_spaces=bool(options.skip_spaces),
+        is_first=bool(options.header_line),
+    )
     if options.header_line:
         return header._replace(lines_above=options.header_line - 1)
     if options.format or options.delimiter:
         return header
     if text.lstrip().startswith(("{", "[")):
         return header if form in ("csv", "tsv") and header.complete else None
+    if header.doubted_line:
+        return header
     if form is None:
         return header if header.complete or header.delimiter in sample[0] else None
     return header if form != "jsonl" or header.complete else None

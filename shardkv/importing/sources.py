@@ -21,13 +21,14 @@ from urllib.parse import unquote
 from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.importing.binary_columns import agree_on_binary_columns
-from shardkv.importing.column_check import ColumnFindings, nothing_left_error
+from shardkv.importing.column_check import check_columns
 from shardkv.importing.decoding import ARROW
+from shardkv.importing.key_notations import KeyNotations, Notations, add_notations
 from shardkv.importing.lake_tables import refuse_tables_below, tables_above
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3, InputFile, InputPart, RowRules, TextPart
 from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
-from shardkv.importing.rows import ROW_NUMBER, FolderColumns, KeyTemplate, listed
+from shardkv.importing.rows import ROW_NUMBER, FolderColumns, KeyTemplate, listed, quoted
 from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
 from shardkv.limits import MIB
 lazy from shardkv.importing.arrow.inputs import arrow_parts, exported_names, frame_parts, parquet_parts
@@ -46,8 +47,10 @@ DESCRIPTION = re.compile(
 )
 """Below a folder, files with such names are skipped unless they hold rows."""
 DOCUMENT_BYTES_MAX = MIB
-SEVERAL_RECORDS = re.compile(rb"\s*\{.*\n\{")
-"""A larger description, or one in JSON lines, is data even if its first row is wrong."""
+SEVERAL_RECORDS = re.compile(rb"(?s)\s*\{.*\n\{")
+"""A larger description, or one with several objects, is data even if its first row is wrong."""
+INDENTED_OBJECT = re.compile(rb"\s*\{\s*\n")
+"""Alone in such a file, it is a description even if it has the key's column."""
 EXPORT_MARKS = ("_manifest.json", "export-is-incomplete.parquet")
 """See importing/arrow/manifest.py, which needs pyarrow."""
 
@@ -73,6 +76,8 @@ class _FolderMarks:
     exports: list[str] = field(default_factory=list)
     unfinished: set[str] = field(default_factory=set)
     has_folder: bool = False
+    matched: set[str] = field(default_factory=set)
+    """The patterns of --include and --exclude that match a file."""
 
 
 def open_source(
@@ -120,7 +125,7 @@ def open_lone_text(place: str, rules: RowRules, meter: ImportMeter, *, resume: b
     if resume and file.modified_ns is None:
         raise InvalidArgument(f"Cannot resume from {file.name}.", hint="Import a regular file, or omit --resume.")
     part = TextPart(file, is_alone=True)
-    _check_columns([part], rules, None, meter)
+    check_columns([part], rules, None)
     agree_on_binary_columns([part], rules)
     return ImportInput([part], None, file.modified_ns is not None, is_in_table=_check_tables([place], rules.options))
 
@@ -142,6 +147,10 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
     files = [file for place in places for file in _files_of(place, rules.options, meter, marks)]
     if not marks.has_folder:
         _refuse_patterns(rules.options)
+    for option, patterns in (("--include", rules.options.include), ("--exclude", rules.options.exclude)):
+        if unmatched := [pattern for pattern in patterns if pattern not in marks.matched]:
+            hint = "Correct the pattern, or omit it. To match the files of a folder, append `/*`."
+            raise InvalidArgument(f"No file matches {listed(unmatched)} of {option}.", hint=hint)
     is_in_table = _check_tables(places, rules.options)
     if marks.unfinished and not rules.options.allow_partial:
         raise InvalidArgument(
@@ -159,15 +168,17 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
             raise InvalidArgument(f"{file.name} is given twice.", hint="Name either a folder or its files, once.")
         seen.add(file.path)
     by_own_keys = rules.options.key is None and rules.table is None
-    if by_own_keys and any(file.columns for file in files):
-        meter.note("The columns in the names of folders are not stored. They need --key.")
+    if by_own_keys:
+        _refuse_folder_columns(files, rules)
 
     parts = _divide(files, rules, task_map, meter)
-    _check_columns(parts, rules, task_map, meter)
+    check_columns(parts, rules, task_map)
     agree_on_binary_columns(parts, rules)
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
     is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)
+    if rules.table is None and not is_one_export:
+        _check_notations([part for part in parts if part.name not in pipes], rules, task_map)
     return ImportInput(parts, task_map, not pipes, is_one_export and by_own_keys, is_in_table)
 
 
@@ -196,23 +207,31 @@ def _divide(files: list[InputFile], rules: RowRules, task_map: TaskMap | None, m
     return [part for number in sorted(divided) for part in divided[number] or ()]
 
 
-def _check_columns(parts: list[InputPart], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> None:
-    """Warn of each file that lacks a column of --columns, and refuse files that have none between them."""
-    if not rules.options.columns:
-        return
-    files = list({part.name: part for part in parts}.values())
-    results = dict(run_tasks(task_map, partial(_findings_of, rules), files))
-    checked = [(part, findings) for number, part in enumerate(files) if (findings := results[number])]
-    if checked and not any(findings.keeps_any for _, findings in checked):
-        part, findings = checked[0]
-        raise nothing_left_error(part.name, findings, rules)
-    for part, findings in checked:
-        for warning in findings.warnings:
-            meter.remark(part.named(warning))
+def _refuse_folder_columns(files: list[InputFile], rules: RowRules) -> None:
+    """Rows that have their own key and value have no room for more."""
+    choice = rules.choice({})
+    for file in files:
+        if lost := [name for name in file.columns if choice.kept((name,))]:
+            raise InvalidArgument(
+                f"The folders of {file.name} add the column {listed(lost)}, which is neither a key nor a value.",
+                hint=f"Pass --key to store whole rows, or --ignore {quoted(lost[0])} to leave it out.",
+            )
 
 
-def _findings_of(rules: RowRules, part: InputPart) -> ColumnFindings | None:
-    return part.check_columns(rules)
+def _check_notations(parts: list[InputPart], rules: RowRules, task_map: TaskMap | None) -> None:
+    """Compare the first keys of the files now. The loop of the import compares the others."""
+    files = list({part.name: part for part in reversed(parts)}.values())[::-1]
+    if len(files) > 1:
+        notations = KeyNotations()
+        for number, own in run_tasks(task_map, partial(_first_notations, rules), files):
+            notations.check(files[number].name, own)
+
+
+def _first_notations(rules: RowRules, part: InputPart) -> Notations:
+    notations: Notations = {}
+    with suppress(BadRow):  # the import reports it, after the rows before it
+        add_notations(notations, part.first_keys(rules))
+    return notations
 
 
 def _some(names: list[str]) -> str:
@@ -248,9 +267,12 @@ def _is_document(file: InputFile, rules: RowRules) -> bool:
         return False
     with suppress(BadRow), file.open() as stream:
         reader = TextPart(file).reader_of(stream, rules)
+        has_several = SEVERAL_RECORDS.match(reader.lines.ahead)
+        if INDENTED_OBJECT.match(reader.lines.ahead) and not has_several:
+            return True
         if PROSE.fullmatch(name):
             return next(reader.batches(BATCH_ROWS, BATCH_BYTES)).bad is not None
-        return not SEVERAL_RECORDS.match(reader.lines.ahead) and next(reader.batches(1, BATCH_BYTES)).bad is not None
+        return not has_several and next(reader.batches(1, BATCH_BYTES)).bad is not None
     return True
 
 
@@ -378,8 +400,8 @@ def _files_below(
             f"--include and --exclude leave {len(kept):,} of {counted(len(kept) + unchosen, 'file')} in {place}."
         )
     for pattern in (*options.include, *options.exclude):
-        if not any(_matches(path, pattern) for path, _, _ in entries):
-            meter.note(f"Warning: no file in {place} matches {pattern!r}. To match a folder's files, append `/*`.")
+        if any(_matches(path, pattern) for path, _, _ in entries):
+            marks.matched.add(pattern)
     if not kept and (unchosen or not marks.exports):
         raise InvalidArgument(f"{place} has no files to import.")
     return [

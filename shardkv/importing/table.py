@@ -1,7 +1,7 @@
 """`DelimitedFile`: the records of a CSV or TSV file.
 
-Invariants: cells stay as they are written, and names lose only marks. Every skipped line is in `notes()`. A row
-is checked against the limits before the csv module splits it, because a cell takes far more memory than its text.
+Invariants: cells stay as they are written. Every skipped line and every changed name is in `notes()`. A row is checked
+against the limits before the csv module splits it, because a cell takes far more memory than its text.
 """
 
 import csv
@@ -16,9 +16,9 @@ import msgspec
 from shardkv.base.units import counted
 from shardkv.importing.blocks import BLOCK_BYTES, CellBlock, RecordBlock, line_places
 from shardkv.importing.cells import looks_marked
-from shardkv.importing.header import SEP, HeaderPlace
+from shardkv.importing.header import SEP, HeaderPlace, distinct_names
 from shardkv.importing.lines import BOM, BadRow, Lines
-from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
+from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, folded, listed, quoted
 
 SLICE_CHARACTERS = 1024 * 1024
 NAMES_CHARACTERS_MAX = 512 * 1024
@@ -47,6 +47,10 @@ def text_of_cell(cell: str, bad: Callable[[str, str], BadRow], *, spreadsheet: b
     return cell[1:]
 
 
+def _has_spaces(cells: list[str]) -> bool:
+    return {cell[0] for cell in cells[1:] if cell} == {" "}
+
+
 class DelimitedFile:
     """Reads the header when it is created, and the records when it is iterated. Raises BadRow.
 
@@ -60,12 +64,13 @@ class DelimitedFile:
         *,
         quotes: str | None,
         whole: bool,
-        skip_spaces: bool,
+        skip_spaces: bool | None,
         keep_headers: bool,
         spreadsheet: bool | None,
     ) -> None:
         self._lines, self._delimiter, self._whole = lines, header.delimiter, whole
-        self._skips_spaces, self._keeps_headers = skip_spaces, keep_headers
+        self._skips_spaces, self._keeps_headers = bool(skip_spaces), keep_headers
+        self._doubts_spaces = skip_spaces is None
         self._quoting = quotes != "text"
         self._doubts_quotes = quotes is None and header.delimiter == "\t"
         self._skipped = Counter[str]()
@@ -87,9 +92,15 @@ class DelimitedFile:
         self._header = next(self._rows(), [])
         """The names as they are written."""
         self._names = [text_of_cell(cell, lines.bad, spreadsheet=spreadsheet) for cell in self._header]
-        self._width = self._check_header()
+        self._width = self._count_columns()
         """The number of columns, without the unnamed ones that spreadsheets add at the end."""
-        self._note_spaces(self._names)
+        names = distinct_names(self._names[: self._width])
+        renamed = {new: old for new, old in zip(names, self._names, strict=False) if new != old}
+        if renamed:
+            self._remarks[f"has empty or equal names, so these columns are called {listed(renamed)}."] = lines.number
+        self._names[: self._width] = names
+        self._unnamed = [new for new, old in renamed.items() if not old]
+        """Columns that may only be margins. A row lacks them where its cell is empty."""
         self._header_cells = {*self._header, ""}
 
     @property
@@ -97,24 +108,21 @@ class DelimitedFile:
         """The names of the columns."""
         return self._names[: self._width]
 
-    def _check_header(self) -> int:
+    def _count_columns(self) -> int:
         names = list(self._names)
         if not any(names):
             raise BadRow(f"{self._lines.name} has no header line.", hint="The first line must name the columns.")
         if names.count("") > 1 or not self._whole:
             while not names[-1]:
                 names.pop()
-        if names.count("") > 1:
-            raise self._lines.bad("several columns have no name", "Name them, or pass --header-line.")
-        if len(set(names)) < len(names):
-            raise self._lines.bad(f"two columns have the name {quoted(first_duplicate(names))}", "Rename one of them.")
         return len(names)
 
     def require(self, needed: list[str], hint: str | None) -> None:
-        """Raise BadRow unless the header has these columns."""
+        """Raise BadRow unless the header has these columns, and its spaces leave no doubt."""
+        if self._doubts_spaces and _has_spaces(self._header):
+            way = "If the spaces only separate the cells, pass --skip-spaces. To store them, pass --no-skip-spaces."
+            raise self._lines.bad("the header has a space after each delimiter", way)
         hint = hint or KEY_HINT
-        if SPACES_REMARK in self._remarks:
-            hint = f"If spaces only separate its cells, pass --skip-spaces. {hint}"
         for name in needed:
             if {folded(name), f"{name}_b64"}.isdisjoint(map(folded, self._names)):
                 raise self._lines.bad(f"it has no column {quoted(name)}, only {listed(self._names)}", hint)
@@ -130,17 +138,14 @@ class DelimitedFile:
                     hint="Name it with --header-line.",
                 )
 
-    def _note_spaces(self, cells: list[str]) -> None:
-        if {cell[0] for cell in cells[1:] if cell} == {" "}:
-            self._remarks.setdefault(SPACES_REMARK, self._lines.number)
-
     def __iter__(self) -> Iterator[tuple[Columns, str]]:
         """Iterate over the cells of each row by column name, and the row as JSON."""
         names, width, lines = self._names, self._width, self._lines
         offset = lines.offset
         for cells in self._rows():
             if not self._has_seen_row and "".join(cells).strip():
-                self._note_spaces(cells)
+                if self._doubts_spaces and _has_spaces(cells):
+                    self._remarks[SPACES_REMARK] = lines.number
                 self._has_seen_row = True
             if not cells or (width > 1 and not "".join(cells).strip(" " if len(cells) > 1 else None)):
                 self._skip("empty row")
@@ -154,14 +159,15 @@ class DelimitedFile:
                 elif not self._keeps_headers and self._is_reordered_header(cells):
                     raise lines.bad("it has the header's names in another order", REORDERED_HINT)
                 columns = dict(zip(names, cells[:width], strict=False))
+                for name in self._unnamed:
+                    if not columns[name]:
+                        del columns[name]
                 if self._whole and lines.offset - offset > lines.limits.value_bytes_max // 8:
                     self._check_size(columns)
                 offset = lines.offset
                 yield columns, msgspec.json.encode(columns).decode() if self._whole else ""
 
     def _is_reordered_header(self, cells: list[str]) -> bool:
-        if cells[0].startswith(BOM):  # the mark hides the quotes of its cell from the csv module
-            cells = [cells[0].removeprefix(BOM).strip('"'), *cells[1:]]
         if not self._header_cells.issuperset(cells):
             return False
         found, names = cells[: self._width], self._header[: self._width]
@@ -182,13 +188,14 @@ class DelimitedFile:
             raise ValueError("a line may need a note")
         numbers, ends = line_places(raw_lines, lines.next_number)
         if len(rows) == len(texts):
-            return CellBlock(self._names, rows, numbers, ends)
+            return CellBlock(self._names, rows, numbers, ends, self._unnamed)
         stops = list(accumulate("".join(cells).count(newline) + 1 for cells in rows))
         if self._doubts_quotes and any(
             self._look_like_rows(texts[start:stop]) for start, stop in pairwise([0, *stops])
         ):
             raise ValueError("a quote may have joined rows")
-        return CellBlock(self._names, rows, [numbers[stop - 1] for stop in stops], [ends[stop - 1] for stop in stops])
+        last_lines, row_ends = [numbers[stop - 1] for stop in stops], [ends[stop - 1] for stop in stops]
+        return CellBlock(self._names, rows, last_lines, row_ends, self._unnamed)
 
     def _look_like_rows(self, texts: list[str]) -> bool:
         return len(texts) > 1 and all(self._is_complete(text) or text.isspace() for text in texts)
@@ -313,6 +320,7 @@ class DelimitedFile:
             elif self._repeats_start(line):
                 continue
             else:
+                line = line.lstrip(BOM)  # each of several joined files may start with a mark
                 self._row_lines.clear()
                 self._row_line, start = lines.number, lines.offset - len(line)
                 cells, first = (self._count_delimiters(line), "") if len(line) >= COLUMNS_MAX else (0, line)

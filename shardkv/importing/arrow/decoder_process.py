@@ -3,6 +3,7 @@
 A few stored bytes can stand for gigabytes. No footer shows that in advance, and pyarrow has no limit of its own.
 The child gets the file's bytes from its parent, so it needs no path and no credentials. They take turns:
 
+    child    `READY`, once. Before it, the start of Python may have printed anything
     parent   a `Decode`, the size of the file, and the limit
     child    `(size, offset)`, which the parent answers with the number of these bytes, and them; or
              True and a batch, which the parent answers with whether it wants another; or
@@ -35,6 +36,8 @@ from shardkv.importing.arrow.remote_file import RemoteFile
 _PROGRAM = f"import sys; sys.modules['numpy'] = None; from {__name__} import serve; serve()"
 """numpy is slow to load, and its threads reserve memory."""
 
+READY = b"\0shardkv decoder\n"
+
 type _Child = subprocess.Popen[bytes]
 
 
@@ -52,7 +55,7 @@ class _IdleChildren:
             while (child := self._children.pop()).poll() is not None:
                 _stop(child)
             return child
-        return subprocess.Popen(
+        child = subprocess.Popen(
             [python_executable(), "-P", "-c", _PROGRAM],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -61,6 +64,11 @@ class _IdleChildren:
             env=python_environment() | {"ARROW_DEFAULT_MEMORY_POOL": "system"},
             start_new_session=True,  # Ctrl-C is for the parent
         )
+        assert child.stdout is not None
+        for line in child.stdout:
+            if line.endswith(READY):
+                break
+        return child
 
     def put(self, child: _Child) -> None:
         self._children.append(child)
@@ -124,7 +132,10 @@ def _send(pipe: IO[bytes], message: object, raw: bytes = b"") -> None:
 
 def serve() -> None:
     """Run the child, until its parent closes the pipe."""
-    requests, replies = cast("BufferedReader", sys.stdin.buffer), sys.stdout.buffer
+    requests, replies = cast("BufferedReader", sys.stdin.buffer), open(os.dup(1), "wb")  # noqa: SIM115
+    os.dup2(2, 1)  # what a library prints must not get between the messages
+    replies.write(READY)
+    replies.flush()
 
     def read_at(size: int, offset: int) -> bytes:
         data = bytearray(size)

@@ -7,6 +7,7 @@ from typing import BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
+lazy import pyarrow.compute as pc
 
 from shardkv.limits import KIB, MIB
 
@@ -15,7 +16,18 @@ BUFFERS_BYTES = 32 * MIB
 FIRST_STEP_ROWS, STEP_ROWS = 8, 128
 """Rows in one read. Little shows their size in advance. Shorter reads cost more, and most pages have more rows."""
 
+NANOSECONDS_REACH_US = 2**63 // 1000
+"""A time in nanoseconds reaches this far from 1970, which is to the years 1677 and 2262."""
+
 type Decode = Callable[[BinaryIO], Iterator[pa.RecordBatch]]
+
+
+class LostDigits(Exception):
+    """No unit holds all times of a row group. Its argument is the name of a column."""
+
+
+class OtherColumns(Exception):
+    """Arrow streams with different schemas were joined."""
 
 
 # Parquet
@@ -25,7 +37,7 @@ def buffer_bytes(metadata: pq.FileMetaData) -> int:
     return int(min(4 * MIB, max(16 * KIB, BUFFERS_BYTES // max(1, metadata.num_columns))))
 
 
-def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None) -> pq.ParquetFile:
+def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, int96_unit: str = "us") -> pq.ParquetFile:
     metadata = metadata or pq.read_metadata(stream)
     return pq.ParquetFile(
         stream,
@@ -33,17 +45,68 @@ def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None) -> p
         buffer_size=buffer_bytes(metadata),
         pre_buffer=False,
         page_checksum_verification=True,
-        # In nanoseconds, the common 9999-12-31 would silently overflow.
-        coerce_int96_timestamp_unit="us",
+        coerce_int96_timestamp_unit=int96_unit,
     )
+
+
+def logical_type(leaf: pq.ColumnSchema) -> str:
+    return str(leaf.logical_type).partition("(")[0].upper()
+
+
+def parquet_schema(parquet: pq.ParquetFile) -> pa.Schema:
+    """Return the schema of `parquet_batches`. pyarrow would read the text of an ENUM as bytes."""
+    schema, leaves = parquet.schema_arrow, map(logical_type, parquet.schema)
+    if "ENUM" not in map(logical_type, parquet.schema):
+        return schema
+    return pa.schema([field.with_type(_with_enums(field.type, leaves)) for field in schema], schema.metadata)
+
+
+def _with_enums(kind: pa.DataType, leaves: Iterator[str]) -> pa.DataType:
+    """`leaves`: the logical types of the columns of Parquet, from the first of this type."""
+    storage = getattr(kind, "storage_type", kind)
+    if not storage.num_fields:
+        return pa.string() if next(leaves) == "ENUM" and kind == pa.binary() else kind
+    old = [storage.field(at) for at in range(storage.num_fields)]
+    new = [field.with_type(_with_enums(field.type, leaves)) for field in old]
+    if new == old:
+        return kind
+    if pa.types.is_struct(storage):
+        return pa.struct(new)
+    return pa.map_(*new[0].type) if pa.types.is_map(storage) else pa.list_(new[0])
+
+
+def _has_nanoseconds(coarse: pq.ParquetFile, fine: pq.ParquetFile, group: int, leaves: list[int]) -> bool:
+    """Return whether a row group needs nanoseconds for its INT96 times. In those, 9999-12-31 silently overflows."""
+    needs_fine = needs_coarse = None
+    for leaf in leaves:
+        name = coarse.reader.column_paths[leaf][0]
+        both = (each.reader.iter_batches(8 * STEP_ROWS, [group], [leaf], use_threads=False) for each in (coarse, fine))
+        for steps in zip(*both, strict=True):
+            micros, nanos = (_only_leaf(step.column(0)).cast(pa.int64()) for step in steps)
+            if not pc.multiply(micros, 1000).equals(nanos):  # both overflow alike
+                needs_fine = name
+            if (pc.max(pc.abs(micros)).as_py() or 0) >= NANOSECONDS_REACH_US:
+                needs_coarse = name
+    if needs_fine is not None and needs_coarse is not None:
+        raise LostDigits(needs_fine)
+    return needs_fine is not None
+
+
+def _only_leaf(column: pa.Array) -> pa.Array:
+    while column.type.num_fields:
+        column = column.field(0) if pa.types.is_struct(column.type) else column.values
+    return column
 
 
 def parquet_batches(
     metadata: pq.FileMetaData, groups: range, leaves: list[int], rows_max: int, bytes_max: int, stream: BinaryIO
 ) -> Iterator[pa.RecordBatch]:
     """Yield some columns of some row groups. Only a batch of a single read exceeds `bytes_max`."""
-    parquet = open_parquet(stream, metadata)
+    coarse = open_parquet(stream, metadata)
+    int96 = [leaf for leaf in leaves if coarse.schema.column(leaf).physical_type == "INT96"]
+    fine = open_parquet(stream, metadata, "ns") if int96 else coarse
     for group in groups:
+        parquet = fine if _has_nanoseconds(coarse, fine, group, int96) else coarse
         steps: list[pa.RecordBatch] = []
         rows = size = 0
         for step in _fitting_steps(parquet, group, leaves, rows_max, bytes_max):
@@ -85,8 +148,10 @@ def _steps(
     names = {path[0] for path in map(parquet.reader.column_paths.__getitem__, leaves)}
     dictionaries = [each.name for each in parquet.schema_arrow if each.name in names and _has_dictionary(each.type)]
     steps = parquet.reader.iter_batches(FIRST_STEP_ROWS if long_steps else 1, [group], leaves, use_threads=False)
+    has_enums = any(logical_type(parquet.schema.column(leaf)) == "ENUM" for leaf in leaves)
+    schema = pa.schema(field for field in parquet_schema(parquet) if field.name in names) if has_enums else None
     for count, step in enumerate(steps, 1):
-        yield step
+        yield step if schema is None else step.cast(schema)
         # Arrow copies a whole dictionary for each step. Longer steps keep that to a KiB for each row.
         copied = sum(step.column(name).get_total_buffer_size() for name in dictionaries)
         fitting = bytes_max * len(step) // max(1, step.get_total_buffer_size() - copied)
@@ -101,23 +166,34 @@ def _has_dictionary(kind: pa.DataType) -> bool:
 # Arrow's own files
 
 
-def open_arrow(stream: BinaryIO) -> pa.ipc.RecordBatchFileReader | pa.ipc.RecordBatchStreamReader:
+def open_arrow(
+    stream: BinaryIO, fields: list[int] | None = None
+) -> pa.ipc.RecordBatchFileReader | pa.ipc.RecordBatchStreamReader:
+    """`fields`: the positions of the columns to read. Default: all."""
     stream.seek(0)
     is_file = stream.read(6) == b"ARROW1"
     stream.seek(0)
-    return (pa.ipc.open_file if is_file else pa.ipc.open_stream)(
-        stream, options=pa.ipc.IpcReadOptions(use_threads=False)
-    )
+    return (pa.ipc.open_file if is_file else pa.ipc.open_stream)(stream, options=_read_options(fields))
 
 
-def arrow_batches(stream: BinaryIO) -> Iterator[pa.RecordBatch]:
-    reader = open_arrow(stream)
+def _read_options(fields: list[int] | None) -> pa.ipc.IpcReadOptions:
+    return pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields)
+
+
+def arrow_batches(stream: BinaryIO, fields: list[int] | None = None) -> Iterator[pa.RecordBatch]:
+    reader = open_arrow(stream, fields)
     if isinstance(reader, pa.ipc.RecordBatchFileReader):
         yield from map(_validated, map(reader.get_batch, range(reader.num_record_batches)))
-    else:
-        yield from map(_validated, reader)
-        if stream.read(1):
-            raise OSError("more data follows the end of its stream")
+        return
+    schema = open_arrow(stream).schema
+    start = stream.seek(0)
+    while stream.read(1):  # streams may be joined
+        stream.seek(start)
+        if pa.ipc.open_stream(stream).schema != schema:
+            raise OtherColumns
+        stream.seek(start)
+        yield from map(_validated, pa.ipc.open_stream(stream, options=_read_options(fields)))
+        start = stream.tell()
 
 
 def _validated(records: pa.RecordBatch) -> pa.RecordBatch:

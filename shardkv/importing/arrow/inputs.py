@@ -16,22 +16,25 @@ from shardkv.importing.arrow.decoder_process import decode_apart
 from shardkv.importing.arrow.field_values import binary_columns
 from shardkv.importing.arrow.file_batches import (
     Decode,
+    LostDigits,
+    OtherColumns,
     arrow_batches,
     buffer_bytes,
     open_arrow,
     open_parquet,
     parquet_batches,
+    parquet_schema,
 )
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
-from shardkv.importing.arrow.raw_types import raw_warnings
+from shardkv.importing.arrow.raw_types import refuse_raw_types
 from shardkv.importing.arrow.stored_rows import FIRST_ROWS, ArrowRows
 from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes
 from shardkv.importing.binary_columns import SAMPLE_ROWS
-from shardkv.importing.column_check import ColumnFindings, check_columns
+from shardkv.importing.column_check import check_columns
 from shardkv.importing.lines import BadRow, row_bytes_max
-from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, Batches, InputFile, InputPart, RowRules
-from shardkv.importing.rows import FolderColumns
+from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, Batches, ColumnNames, InputFile, InputPart, RowRules
+from shardkv.importing.rows import quoted
 from shardkv.importing.tasks import Note, TaskMap
 from shardkv.limits import MIB
 
@@ -42,6 +45,8 @@ DECODER_ROWS = 21
 """A decoder may take this many times the limit of a row. Two bytes of text can take 12, in buffers that double."""
 DECODER_EXPANSION = 100
 """It may also take this many times the size of the file, since one page or batch can have all its rows."""
+DECODER_COLUMN_BYTES, DECODER_COLUMNS_MAX = 4 * MIB, 1024
+"""It holds a page or a batch of every column that it reads, and usual ones take up to this much."""
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError, MemoryError)
 _UNSUPPORTED = re.compile(r"(?i)not (yet )?(supported|implemented)|unsupported|unrecognized type|precision out of")
@@ -61,7 +66,7 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
     """Check the columns of a file, and divide it at its row groups. Raises InvalidArgument."""
     with _reading(lambda: file.name):
         parquet = open_parquet(stream)
-        schema, _ = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
+        schema, _ = _parquet_schema_and_index(parquet)
         groups = [parquet.metadata.row_group(number) for number in range(parquet.num_row_groups)]
         total = sum(group.num_rows for group in groups)
         if total != parquet.metadata.num_rows:
@@ -80,17 +85,19 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         if rows and (size >= PART_BYTES or len(rows) >= PART_ROWS or end_group == len(groups)):
             parts.append(ParquetPart(file, range(first_group, end_group), rows, file.size * len(rows) // total))
             first_group, first_row, size = end_group, end_row, 0
-    if parts and (names := ArrowRows(parts[0], schema, rules, file.columns).binary_names(schema)):
-        leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in names]
-        batches = _decoded(_read_groups(parquet, range(len(groups)), leaves), file, stream, rules)
-        _sample_binary(parts[0], names, batches, rules)
+    if parts:
+        first = ArrowRows(parts[0], schema, rules, file.columns)
+        refuse_raw_types(file.name, schema, first.needed, parquet)
+        if names := first.binary_names(schema):
+            batches = _read_groups(parquet, range(len(groups)), _leaves(parquet, names), file, stream, rules)
+            _sample_binary(parts[0], names, batches, rules)
     return parts
 
 
 def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch], rules: RowRules) -> None:
     """Record whether these columns are text in the first SAMPLE_ROWS, or in fewer if they are large."""
     rows = size = 0
-    with suppress(*_UNREADABLE):  # the import reports it, with its row
+    with suppress(*_UNREADABLE, LostDigits, OtherColumns):  # the import reports it, with its row
         for records in batches:
             records.validate(full=True)
             for start in range(0, len(records), FIRST_ROWS):
@@ -106,8 +113,11 @@ def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.Recor
                     return
 
 
-def _decoded(decode: Decode, file: InputFile, stream: BinaryIO, rules: RowRules) -> Iterator[pa.RecordBatch]:
+def _decoded(
+    decode: Decode, columns: int, file: InputFile, stream: BinaryIO, rules: RowRules
+) -> Iterator[pa.RecordBatch]:
     memory_bytes = DECODER_ROWS * row_bytes_max(rules.limits) + DECODER_EXPANSION * file.size
+    memory_bytes += DECODER_COLUMN_BYTES * min(columns, DECODER_COLUMNS_MAX)
     try:
         yield from decode_apart(decode, stream, file.size, memory_bytes)
     except MemoryError:
@@ -117,8 +127,20 @@ def _decoded(decode: Decode, file: InputFile, stream: BinaryIO, rules: RowRules)
         raise MemoryError(limits) from None
 
 
-def _read_groups(parquet: pq.ParquetFile, groups: range, leaves: list[int]) -> Decode:
-    return partial(parquet_batches, parquet.metadata, groups, leaves, BATCH_ROWS, BATCH_BYTES)
+def _leaves(parquet: pq.ParquetFile, names: list[str]) -> list[int]:
+    wanted = set(names)
+    return [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in wanted]
+
+
+def _read_groups(
+    parquet: pq.ParquetFile, groups: range, leaves: list[int], file: InputFile, stream: BinaryIO, rules: RowRules
+) -> Iterator[pa.RecordBatch]:
+    decode = partial(parquet_batches, parquet.metadata, groups, leaves, BATCH_ROWS, BATCH_BYTES)
+    return _decoded(decode, len(leaves), file, stream, rules)
+
+
+def _parquet_schema_and_index(parquet: pq.ParquetFile) -> tuple[pa.Schema, range | None]:
+    return _schema_and_index(parquet_schema(parquet), lambda: parquet.metadata.num_rows)
 
 
 def _small_chunks(metadata: pq.FileMetaData, groups: range, leaves: list[int]) -> Iterator[range]:
@@ -140,14 +162,19 @@ def _schema_and_index(schema: pa.Schema, count_rows: Callable[[], int]) -> tuple
     return schema, None
 
 
-def _check_schema(part: InputPart, schema: pa.Schema, added: FolderColumns, rules: RowRules) -> ColumnFindings | None:
-    return check_columns(part.name, [(*schema.names, *added)], rules, part.columns_above, is_header=True)
-
-
 @contextmanager
 def _reading(place: Callable[[], str], form: str = "Parquet") -> Iterator[None]:
     try:
         yield
+    except LostDigits as error:
+        raise BadRow(
+            f"{place()}: the column {quoted(str(error))} has nanoseconds of the legacy type INT96, which pyarrow "
+            "cannot read beside times outside the years 1678 to 2261.",
+            hint="Cast it to a string, or round it to microseconds, where the data is written.",
+        ) from None
+    except OtherColumns:
+        problem = f"{place()}: it consists of several Arrow streams, which differ in their columns."
+        raise BadRow(problem, hint="Import each stream from a file of its own.") from None
     except _UNREADABLE as error:
         reason = " ".join(str(error).split()).rstrip(".")
         if "decrypt" in reason.lower():
@@ -181,27 +208,22 @@ class ParquetPart(InputPart):
         self._groups = groups
         self._rows = rows
 
-    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
+    def column_names(self, rules: RowRules) -> ColumnNames:
         with self._file.open() as stream, _reading(lambda: self.name):
             parquet = open_parquet(stream)
-            schema, _ = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
-        return _check_schema(self, schema, self._file.columns, rules)
+            schema, _ = _parquet_schema_and_index(parquet)
+        yield (*schema.names, *self._file.columns)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         next_row = self._rows.start
         with self._file.open() as stream, _reading(lambda: f"{self.name}, row {next_row} or later"):
             parquet = open_parquet(stream)
-            if any(column.physical_type == "INT96" for column in parquet.schema):
-                note("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
-            schema, index = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
+            schema, index = _parquet_schema_and_index(parquet)
             rows = ArrowRows(self, schema, rules, self._file.columns, next_row)
-            for warning in raw_warnings(schema, rows.needed, parquet):
-                note(warning)
-            needed = set(rows.needed)
-            leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in needed]
+            leaves = _leaves(parquet, rows.needed)
             if expect := getattr(stream, "expect", None):  # a RemoteFile
                 expect(_small_chunks(parquet.metadata, self._groups, leaves))
-            for records in _decoded(_read_groups(parquet, self._groups, leaves), self._file, stream, rules):
+            for records in _read_groups(parquet, self._groups, leaves, self._file, stream, rules):
                 for batch in rows.batches(_with_index(records, schema, index, next_row)):
                     next_row = rows.next_row
                     batch.done = self.size * (next_row - self._rows.start) // len(self._rows)
@@ -225,15 +247,27 @@ def arrow_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[Inpu
     part = ArrowPart(file)
     with _reading(lambda: file.name, part.format):
         schema, _ = _arrow_schema_and_index(file, stream, rules)
-        if names := ArrowRows(part, schema, rules, file.columns).binary_names(schema):
-            _sample_binary(part, names, _decoded(arrow_batches, file, stream, rules), rules)
+        rows = ArrowRows(part, schema, rules, file.columns)
+        refuse_raw_types(file.name, schema, rows.needed)
+        if names := rows.binary_names(schema):
+            _sample_binary(part, names, _read_columns(names, file, stream, rules), rules)
     return [part]
 
 
+def _read_columns(names: list[str], file: InputFile, stream: BinaryIO, rules: RowRules) -> Iterator[pa.RecordBatch]:
+    """Without `names`, it reads the first column, which is enough to count the rows."""
+    wanted, schema = set(names), open_arrow(stream).schema
+    fields = [at for at, name in enumerate(schema.names) if name in wanted] or [0][: len(schema)]
+    columns = sum(_count_leaves(schema.field(at).type) for at in fields)
+    return _decoded(partial(arrow_batches, fields=fields), columns, file, stream, rules)
+
+
+def _count_leaves(kind: pa.DataType) -> int:
+    return sum(_count_leaves(kind.field(at).type) for at in range(kind.num_fields)) or 1
+
+
 def _arrow_schema_and_index(file: InputFile, stream: BinaryIO, rules: RowRules) -> tuple[pa.Schema, range | None]:
-    return _schema_and_index(
-        open_arrow(stream).schema, lambda: sum(map(len, _decoded(arrow_batches, file, stream, rules)))
-    )
+    return _schema_and_index(open_arrow(stream).schema, lambda: sum(map(len, _read_columns([], file, stream, rules))))
 
 
 class ArrowPart(InputPart):
@@ -247,9 +281,10 @@ class ArrowPart(InputPart):
         )
         self._file = file
 
-    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
+    def column_names(self, rules: RowRules) -> ColumnNames:
         with self._file.open() as stream, _reading(lambda: self.name, self.format):
-            return _check_schema(self, _arrow_schema_and_index(self._file, stream, rules)[0], self._file.columns, rules)
+            schema, _ = _arrow_schema_and_index(self._file, stream, rules)
+        yield (*schema.names, *self._file.columns)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         with self._file.open() as stream, _reading(lambda: self.name, self.format):
@@ -260,11 +295,9 @@ class ArrowPart(InputPart):
                 raise BadRow(f"{self.name} lacks the end of an Arrow stream, so it may be cut off.", hint=hint)
             schema, index = _arrow_schema_and_index(self._file, stream, rules)
             rows = ArrowRows(self, schema, rules, self._file.columns)
-            for warning in raw_warnings(schema, rows.needed):
-                note(warning)
             if expect := getattr(stream, "expect", None):  # a RemoteFile
                 expect()
-            for records in _decoded(arrow_batches, self._file, stream, rules):
+            for records in _read_columns(rows.needed, self._file, stream, rules):
                 for batch in rows.batches(_with_index(records, schema, index, rows.next_row)):
                     batch.done = stream.tell()
                     yield batch
@@ -280,6 +313,11 @@ class FramePart(InputPart):
     def __init__(self, name: str, data: Any) -> None:
         super().__init__(name, 1, name)
         self.data = data
+        self._names: list[str] = []
+
+    def column_names(self, rules: RowRules) -> ColumnNames:
+        """A stream can be opened only once, so they are known only inside `batches`."""
+        yield tuple(self._names)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         data = self.data
@@ -292,11 +330,10 @@ class FramePart(InputPart):
         # pandas adds an unnamed index as a column as soon as rows were filtered out.
         kept = [at for at, name in enumerate(stream.schema.names) if not name.startswith("__index_level_")]
         schema = pa.schema(map(stream.schema.field, kept))
-        if rules.options.columns:
-            self.check_alone(_check_schema(self, schema, {}, rules), rules, note)
+        self._names = schema.names
+        check_columns([self], rules, None)
         rows = ArrowRows(self, schema, rules, {})
-        for warning in raw_warnings(stream.schema, rows.needed):
-            note(warning)
+        refuse_raw_types(self.name, schema, rows.needed)
         for records in stream:
             yield from rows.batches(records.select(kept))
         rows.report(note)

@@ -1,29 +1,45 @@
-"""Finds the columns whose type pyarrow shows only as its storage, such as an INTERVAL as twelve bytes."""
+"""Refuses the columns whose type pyarrow shows only as its storage, such as an INTERVAL as twelve bytes."""
 
 from collections.abc import Iterator
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from shardkv.importing.arrow.file_batches import logical_type
+from shardkv.importing.lines import BadRow
 from shardkv.importing.rows import quoted
 
-READ_AS_MEANT = {"NONE", "STRING", "DECIMAL", "DATE", "TIME", "TIMESTAMP", "INT", "JSON", "UUID", "FLOAT16", "NULL"}
-"""The logical types of Parquet that Arrow has a type for."""
+READ_AS_MEANT = {
+    "NONE",
+    "STRING",
+    "ENUM",
+    "DECIMAL",
+    "DATE",
+    "TIME",
+    "TIMESTAMP",
+    "INT",
+    "JSON",
+    "UUID",
+    "FLOAT16",
+    "NULL",
+}
+"""The logical types of Parquet that become a matching type of Arrow."""
+STORED_AS_MEANT = ("BSON", "GEOMETRY", "GEOGRAPHY", "geoarrow.", "ogc.wkb")
+"""The starts of the types whose storage is what programs exchange, such as the WKB of a shape."""
 
 
-def raw_warnings(schema: pa.Schema, stored: list[str], parquet: pq.ParquetFile | None = None) -> list[str]:
-    """`stored`: the columns that the import uses."""
-    kinds = {field.name: kind for field in schema for kind in _raw_kinds(field)}
+def refuse_raw_types(name: str, schema: pa.Schema, stored: list[str], parquet: pq.ParquetFile | None = None) -> None:
+    """`stored`: the columns that the import uses. Raises BadRow."""
+    kinds = [(field.name, kind) for field in schema for kind in _raw_kinds(field)]
     if parquet is not None:
-        for path, leaf in zip(parquet.reader.column_paths, parquet.schema, strict=True):
-            if (kind := str(leaf.logical_type).partition("(")[0].upper()) not in READ_AS_MEANT:
-                kinds[path[0]] = kind
-    return [
-        f"Warning: the column {quoted(name)} has the type {kind}, which is stored as its raw encoding. Cast it to a "
-        f"string where the data is written, or pass --ignore {quoted(name)}."
-        for name, kind in kinds.items()
-        if name in stored
-    ]
+        leaves = zip(parquet.reader.column_paths, map(logical_type, parquet.schema), strict=True)
+        kinds += [(path[0], kind) for path, kind in leaves if kind not in READ_AS_MEANT]
+    for column, kind in kinds:
+        if column in stored and not kind.startswith(STORED_AS_MEANT):
+            raise BadRow(
+                f"{name}: the column {quoted(column)} has the type {kind}, which pyarrow reads only as raw data.",
+                hint=f"Cast it to a string where the data is written, or pass --ignore {quoted(column)}.",
+            )
 
 
 def _raw_kinds(field: pa.Field) -> Iterator[str]:

@@ -16,6 +16,7 @@ from uuid import UUID
 import msgspec
 import psutil
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from shardkv.contrib.arrow import Dataset, write_arrow
@@ -59,8 +60,8 @@ TYPES = [
 ]
 
 
-def batches_of(source, key="id"):
-    rules = RowRules(ReadOptions(key=key), DEFAULT_LIMITS)
+def batches_of(source, key="id", **options):
+    rules = RowRules(ReadOptions(key=key, **options), DEFAULT_LIMITS)
     for part in sources.open_source(source, rules, None, ImportMeter(None), resume=False).parts:
         for batch in part.batches(rules, print):
             yield batch
@@ -94,6 +95,64 @@ def test_uuids_and_the_legacy_times_of_spark(tmp_path):
     columns = {"id": pa.array([bytes(16)], pa.uuid()), "at": [datetime(9999, 12, 31)]}
     file = write(tmp_path / "a", columns, use_deprecated_int96_timestamps=True)
     assert values_of(file) == [{"id": str(UUID(int=0)), "at": "9999-12-31T00:00:00.000000000"}]
+
+
+def test_the_legacy_times_keep_their_nanoseconds(tmp_path):
+    fine, far = pa.array([[1]], pa.list_(pa.timestamp("ns"))), [datetime(9999, 12, 31)]
+    file = write(tmp_path / "a", {"id": [1], "at": fine}, use_deprecated_int96_timestamps=True)
+    assert values_of(file) == [{"id": 1, "at": ["1970-01-01T00:00:00.000000001"]}]
+    with pytest.raises(InvalidArgument, match='"at" has nanoseconds'):
+        values_of(write(file, {"id": [1], "at": fine, "end": far}, use_deprecated_int96_timestamps=True))
+
+
+def test_an_enum_of_parquet_is_text_at_any_depth(tmp_path):
+    rows = [{"id": "PAID", "raw": b"\xff", "s": {"n": 1, "tags": ["A"]}, "m": [("k", "B")]}]
+    kinds = {
+        "id": pa.string(),
+        "raw": pa.binary(),
+        "s": pa.array([rows[0]["s"]]).type,
+        "m": pa.map_("string", "string"),
+    }
+    file = Path(write(tmp_path / "a", pa.Table.from_pylist(rows, pa.schema(kinds)), store_schema=False))
+    file.write_bytes(file.read_bytes().replace(b"\x25\x00\x4c\x1c", b"\x25\x08\x4c\x4c"))  # pyarrow writes no ENUM
+    assert [leaf.logical_type.type for leaf in pq.read_metadata(file).schema].count("ENUM") == 4
+    assert values_of(file) == [rows[0] | {"raw": "/w==", "m": [["k", "B"]]}]
+    assert next(batches_of(file)).keys == [b"PAID"]
+
+
+def stream_of(columns):
+    table, sink = pa.table(columns), io.BytesIO()
+    with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as writer:
+        writer.write(table)
+    return sink.getvalue()
+
+
+def test_joined_streams_are_read_if_they_have_the_same_columns(tmp_path):
+    assert values_of(write(tmp_path / "a", stream_of({"id": [1]}) + stream_of({"id": [2]}))) == [{"id": 1}, {"id": 2}]
+    with pytest.raises(InvalidArgument, match="differ in their columns"):
+        values_of(write(tmp_path / "a", stream_of({"id": [1]}) + stream_of({"x": [2]})))
+
+
+@pytest.mark.parametrize("columns", [["f1"], pytest.param([], marks=pytest.mark.long)])
+@pytest.mark.parametrize("form", ["arrow", pytest.param("parquet", marks=pytest.mark.long)])
+def test_the_memory_of_the_decoder_follows_the_columns_that_it_reads(tmp_path, monkeypatch, form, columns):
+    monkeypatch.setattr(inputs, "DECODER_ROWS", 5)
+    monkeypatch.setattr(inputs, "DECODER_EXPANSION", 0)
+    wide = dict.fromkeys(["id", *(f"f{at}" for at in range(160))], pa.repeat(1.0, 120_000))
+    pages = {"use_dictionary": False, "compression": "zstd", "max_rows_per_page": 10**6}
+    file = write(tmp_path / "a", stream_of(wide) if form == "arrow" else wide, **pages)
+    assert len(json.loads(next(batches_of(file, columns=columns)).values[0])) == len(columns or wide)
+
+
+@pytest.mark.parametrize("code", ["print('[agent] started')", "import os; os.write(1, b'no newline')"])
+def test_python_may_print_at_its_start(tmp_path, monkeypatch, code):
+    write(tmp_path / "sitecustomize.py", code)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(decoder_process._idle, "_children", [])
+    try:
+        assert values_of(write(tmp_path / "a", {"id": [1]})) == [{"id": 1}]
+    finally:
+        decoder_process._idle._stop_all()
 
 
 @pytest.mark.parametrize(

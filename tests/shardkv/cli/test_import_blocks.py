@@ -48,6 +48,7 @@ SHAPES = [
     (["key_b64", "value_b64"], [None]),
     (["value", "key", "expires_at_ms"], [None]),
     (["id"], ["id"]),
+    (["", "id", "x"], ["id"]),
     (["ID", "x", "y"], ["id", "{id}:{x}", "n{ID:05d}", "{id:x}!", "{id:08.2f}", "{x:>4s}", "{{}}"]),
 ]
 

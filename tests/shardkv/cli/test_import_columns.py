@@ -1,4 +1,4 @@
-"""--columns is compared with the input before the first row is stored."""
+"""--columns and --ignore are compared with the input before the first row is stored."""
 
 import io
 import json
@@ -24,18 +24,30 @@ def piped(monkeypatch, text):
 
 
 @pytest.mark.parametrize("data", FILES, ids=range(4))
-def test_an_import_that_would_store_nothing_stops(importer, monkeypatch, data):
+@pytest.mark.parametrize("option", [("--columns", "sku,prcie"), ("--ignore", "prcie")], ids=["columns", "ignore"])
+def test_a_misspelled_name_stops_the_import_before_its_first_row(importer, monkeypatch, data, option):
     write("in/a", data)
-    sources = [["in/a"], ["in"], ["in", "--bulk"]] + [[piped(monkeypatch, data)] for each in TEXTS if each is data]
-    for words in sources:
-        assert "leaves nothing of" in importer.refused(*words, "--key", "sku", "--columns", "prices,price.net")
+    sources = [["in/a"], ["in"], ["in", "--bulk"]]
+    for words in sources + [["in/a", piped(monkeypatch, data)] for each in TEXTS if each is data]:
+        message = importer.refused(*words, "--key", "sku", *option)
+        assert f'No row has the column "prcie" of {option[0]}. in/a has "sku", "price".' in message
     assert not importer.rows()
+
+
+def test_options_that_leave_no_column_are_refused(importer):
+    assert "leaves nothing" in importer.refused(write("a", CSV), "--key", "sku", "--columns", "sku", "--ignore", "SKU")
+    assert "No row has" in importer.refused("a", "--key", "sku", "--columns", "")
 
 
 def test_a_data_frame_is_checked_too(importer):
-    with pytest.raises(InvalidArgument, match='leaves nothing of The DataFrame, which has "sku", "price"'):
-        import_files(importer.db, FILES[0], key="sku", columns=["prices"])
+    with pytest.raises(InvalidArgument, match='The DataFrame has "sku", "price"'):
+        import_files(importer.db, FILES[0], key="sku", ignore=["prices"])
     assert not importer.rows()
+
+
+def test_one_of_two_equal_names_is_not_ignored_alone(importer):
+    message = importer.refused(write("a", "id,pin,pin\n1,2,2\n"), "--key", "id", "--ignore", "pin")
+    assert '"pin_2", "pin_3"' in message and not importer.rows()
 
 
 def test_rows_and_files_may_lack_the_columns_that_others_have(importer, monkeypatch):
@@ -47,17 +59,13 @@ def test_rows_and_files_may_lack_the_columns_that_others_have(importer, monkeypa
         assert importer.rows() == expected
 
 
-@pytest.mark.parametrize("data", FILES[:2], ids=range(2))
-def test_a_name_that_a_header_lacks_gets_one_warning_before_the_first_row(importer, data):
-    stored_at_warning = []
-
-    def on_progress(progress):
-        if '"prcie"' in progress.note:
-            stored_at_warning.append(len(importer.rows()))
-
-    files = write("a", "sku,prcie\nsalt,1\n"), write("b", data)
-    import_files(importer.db, files, key="sku", columns=["sku", "prcie"], map=map, on_progress=on_progress)
-    assert stored_at_warning == [0]
+def test_a_column_of_the_last_row_can_be_ignored(importer, monkeypatch):
+    text = "".join(f'{{"id": {number}}}\n' for number in range(50)) + '{"id": 50, "pin": 1}\n'
+    other = write("b", "id\n51\n")
+    for files in ([other, write("a", text)], [other, piped(monkeypatch, text)]):
+        assert importer(*files, "--key", "id", "--ignore", "pin")["imported"] == 52
+        assert importer.rows()["50"] == {"id": 50} and "pin" not in importer.messages
+    assert import_files(importer.db, [other, "a"], key="id", ignore=["pin"], map=map).imported == 52
 
 
 @dataclass
@@ -73,7 +81,8 @@ def test_a_typo_replaces_no_record(importer, monkeypatch, data):
     products.put(Product("tea", "400"))
     importer.command = ["table", "import", "products"]
     for place in [write("a", data)] + [piped(monkeypatch, data) for each in TEXTS if each is data]:
-        assert '"prcie", which is neither' in importer.refused(place, "--columns", "sku,prcie")
+        assert 'No row has the column "prcie"' in importer.refused(place, "--columns", "sku,prcie")
     assert list(products.scan()) == [Product("tea", "400")]
-    importer("a", "--columns", "sku,price,note")
-    assert products.get("tea").price == "450" and importer.messages.count('no row has the column "note"') == 1
+    assert 'No row has the column "note"' in importer.refused("a", "--columns", "sku,price,note")
+    importer("a", "--columns", "sku,price")
+    assert products.get("tea").price == "450"

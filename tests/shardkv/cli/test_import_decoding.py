@@ -6,6 +6,7 @@ import gzip
 import io
 import lzma
 import random
+import tarfile
 import tracemalloc
 from compression import zstd
 
@@ -48,6 +49,21 @@ def test_all_streams_of_a_file_are_read_or_it_is_refused(suffix):
     for bad in [data + b"more text", b"".join([*others, b"?", last[1:]]), *cut_off]:
         with pytest.raises(BadRow, match=r"a, line \d: the compressed data is (cut off|damaged)"):
             list(Lines(io.BytesIO(bad), "a"))
+
+
+@pytest.mark.parametrize("suffix", ["gz", "xz", "bz2"])
+def test_zeros_may_pad_a_stream(suffix):
+    data = b"".join(COMPRESSORS[suffix](text.encode()) + bytes(600) for text in TEXTS)
+    assert list(Lines(SlowPipe(data), "a")) == TEXTS
+
+
+@pytest.mark.parametrize("form", [tarfile.GNU_FORMAT, tarfile.PAX_FORMAT])
+@pytest.mark.parametrize(("mode", "encoding"), [("w", None), ("w:gz", "utf-8")])
+def test_a_tar_archive_is_named(form, mode, encoding):
+    with tarfile.open(fileobj=(file := io.BytesIO()), mode=mode, format=form) as archive:
+        archive.add(__file__, "people.csv")
+    with pytest.raises(BadRow, match=r"is a tar archive\. Unpack it"):
+        Lines(io.BytesIO(file.getvalue()), "a", encoding)
 
 
 def test_the_content_counts_and_not_the_name(tmp_path):

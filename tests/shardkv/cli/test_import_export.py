@@ -106,8 +106,6 @@ def test_a_key_is_formatted_as_its_template_says(template, value, key):
         (b'{"id":1e9999}\n', "jsonl", "{id:.1f}", 'its "id" is "1e9999"'),
         (b'{"id":1,"x":{"n":1,"n":2}}\n', "jsonl", "id", 'line 1: it contains the name "n" twice'),
         (b'{"id":1,"x":[NaN]}\n', "jsonl", "id", "line 1: it contains NaN"),
-        (b"id,n,n\n1,2,3\n", "csv", "id", 'line 1: two columns have the name "n"'),
-        (b"id,,,m\n", "csv", "id", "line 1: several columns have no name"),
         (b"key,value\na,1\nb\n", "csv", None, "line 3: it has 1 column but the header has 2"),
         (b'key,value\na,"1"x\n', "csv", None, "line 2: it is not valid"),
         (b'"key"x,value\n', "csv", None, "line 1: it is not valid"),

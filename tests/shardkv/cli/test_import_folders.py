@@ -114,6 +114,7 @@ def test_a_rewrite_of_the_same_size_is_noticed(importer, rows_read):
 def test_refusals_before_the_first_row(importer):
     good = write("good", {"id": [1]})
     os.mkdir("empty")
+    write("in/old/a", {"id": [2]})
     write("delta/_delta_log/0.json", "{}")
     for words, expected in [
         (
@@ -123,6 +124,7 @@ def test_refusals_before_the_first_row(importer):
         ([write("b", {"name": [1]})], 'b, row 1: it has no column "id"'),
         ([write("c", Path(good).read_bytes()[:-9])], "c: the Parquet file is damaged"),
         (["empty"], "no files"),
+        (["in", "--exclude", "olf/*"], 'No file matches "olf/*" of --exclude'),
         (["delta"], "deleted rows"),
         (["./good"], "given twice"),
         (["--delimiter", ";"], "only to text files"),
@@ -136,6 +138,26 @@ def test_refusals_before_the_first_row(importer):
         message = importer.refused(good, *words, "--key", "id")
         assert expected.lower() in message.lower() and "secret" not in message
     assert importer.rows() == {}
+
+
+def test_a_pattern_needs_a_file_in_only_one_folder(importer):
+    write("one/a.csv", "id\n1\n")
+    write("two/b.csv", "id\n2\n")
+    write("two/b.old", "id\n3\n")
+    assert importer("one", "two", "--key", "id", "--exclude", "*.old")["imported"] == 2
+
+
+def test_the_column_of_a_folder_is_not_dropped_unasked(importer):
+    write("in/day=1/a.csv", "key,value\na,1\n")
+    assert '--ignore "day"' in importer.refused("in") and not importer.rows()
+    assert importer("in", "--ignore", "day")["imported"] == 1
+
+
+def test_an_indented_description_is_skipped_although_it_has_the_column_of_the_key(importer):
+    write("in/datapackage.json", '{\n "id": "set"\n}\n')
+    write("in/metadata.json", '{\n "id": 1\n}\n{\n "id": 2\n}\n')
+    importer("in", "--key", "id")
+    assert list(importer.rows()) == ["1", "2"]
 
 
 def test_an_empty_parquet_file_is_no_marker(importer):

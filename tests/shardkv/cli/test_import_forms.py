@@ -46,7 +46,17 @@ FORMS = [
     ("sep=:\n" + CSV.replace(",", ":"), (), '1 line above the header, with "sep=:"'),
     ("ID\n" + CSV.replace(",", ";"), (), "1 line above"),
     ("Stock, May\n\n" + CSV, (), "2 lines above"),
-    ("Stock, May\n" + CSV, ("--header-line", "2"), "1 line above"),
+    ("Stock,May\n" + CSV, ("--header-line", "2"), "1 line above"),
+    ("Stock, May\n" + CSV, (), 'with "Stock, May"'),
+    ("Stock,\nIn euros,\n" + CSV, (), '"In euros,"'),
+    ("Exported,2027-01-04\n,\n" + CSV, (), '"Exported,2027-01-04"'),
+    ("# a,b\n#\n# c,d\n" + CSV, (), "3 lines above"),
+    ('\ufeffid,name\n1,Crème\n\ufeff"2",Tray\n\ufeff', (), "UTF-8 with a byte order mark"),
+    ("id,name\n1,Crème\n".encode("utf-16") + "2,Tray\n".encode("utf-16"), (), "UTF-16, columns separated by commas"),
+    ("," + CSV.replace("\n", "\n,")[:-1], (), 'called "column_1"'),
+    ("".join(json.dumps(item, indent=2) + "\n" for item in ITEMS), (), "Imported 2"),
+    ("\ufeff".join(map(json.dumps, ITEMS)), (), "Imported 2 rows"),
+    ("\ufeff".join(json.dumps(items) + "\n" for items in (ITEMS[:1], [], ITEMS[1:])), (), "JSON array"),
     (CSV.replace("2,", "id,name\n2,"), (), "1 repeated header (line 3)"),
     ('\ufeff"id",name\n1,Crème\n\ufeff"id",name\n2,Tray', (), "1 repeated header"),
     ("Stock\n" + CSV.replace("2,", "Stock\nid,name\n2,"), (), "1 repeated title line"),
@@ -73,18 +83,30 @@ REFUSED = [
     (UNPAIRED, "line 2: a quote joins.*--quotes text"),
     (UNPAIRED.replace("\n", "\r\n"), "line 2: a quote joins it with the lines up to 3"),
     ('id\tname\r\n1\t"\n\t"\r\n', "line 2: a quote joins it"),
-    ('id, name\n1, "a, b"\n', "line 2: it has 3 columns"),
+    ('id, name\n1, "a, b"\n', "line 1: the header has a space.*--skip-spaces.*--no-skip-spaces"),
+    ('id,name\n1, "a, b"\n', "line 2: it has 3 columns"),
+    ("1,Ann\nid,name\n", "line 1: it looks like a row, but is above line 2.*--header-line 2"),
+    ("1,Ann,\n2,Ben,\nid,name,note\n3,Cy,x\n", "line 1: it looks like a row, but is above line 3"),
+    ("Stock\n1,,\nid,name,note\n3,Cy,x\n", "line 2: it looks like a row"),
+    ("apple,\nid,name\npear,\n", "line 1: it looks like a row"),
+    ("#ff0000,red\nid,name\n", "line 1: it looks like a row"),
+    ('1,"a\nb",c\nid,name,note\n', "line 1: it looks like a row"),
+    ("1,a\n2,b\n\nid,name\n", "line 1: it looks like a row"),
+    ("id,name,id\n1,a,2\n", 'no column "id", only "id_1", "name", "id_3"'),
+    ('{"id":1}\n{"id":2,"a":"b\n{"id":3}\n', "line 2: it is not JSON"),
+    ('{\n"id":1\n}\n{\n"id":2,\n"a"\n}', "line 7: it is not JSON"),
+    ('{"id":1} x\n', "line 1: it is not JSON"),
     ('id,name\n1,"a\n2,b\n', "line 2.*never closed"),
     (b"PK\x03\x04....", "workbook.*as CSV"),
     (gzip.compress(CSV.encode())[:-4], "cut off"),
     (gzip.compress(CSV.encode()) + b"more than a header", "damaged"),
-    ("code,language\nid,Indonesian\nen,English\n", 'line 1: it has no column "id", only "code", "language"'),
+    ("code,language\nid,Indonesian\nen,English\n", "above line 2.*check the names of its columns"),
     ("ID,Id\n1,2\n", "could be any"),
     ("id,name,,\n1,a,lost,\n", "line 2: it has 4 columns"),
     (f"id\n1\n{'k' * 70_000}\n", "line 3: its key has 70,000 bytes"),
     ('[{"id":1},\n{"id":2}', "line 2: the file ends inside"),
     ('[{"id":1}\n{"id":2}]', "line 2: a comma is missing"),
-    ('[{"id":1}]\n[{"id":2}]', "line 2: text follows"),
+    ('[{"id":1}]\n{"id":2}', "line 2: text follows"),
     ('[\n{\n"id":}]', "line 3: it is not JSON"),
 ]
 
@@ -93,6 +115,27 @@ REFUSED = [
 def test_a_doubtful_file_is_refused(content, says):
     with pytest.raises(InvalidArgument, match=says):
         items_of(content)
+
+
+def test_a_sorted_file_of_keys_and_values_loses_no_row(run, router):
+    done = run("import", "-", stdin=b"apple,1\nkey,value\npear,2\n")
+    assert (done.code, router.store) == (2, {}) and "move the header to the top" in done.err
+
+
+@pytest.mark.parametrize("line", [None, 1])
+def test_the_rows_decide_between_two_delimiters_or_the_user_does(line):
+    options = {"key": "row!n", "header_line": line}
+    assert items_of("item;price,EUR\ntea;4,50\nrice;2\n", **options)[1] == {"item": "rice", "price,EUR": "2"}
+    with pytest.raises(InvalidArgument, match=r"by commas or by semicolons.*--delimiter"):
+        items_of("item;price,EUR\ntea;4,50\n", **options)
+    expected = [{"item": "tea", "price,EUR": "4,50"}]
+    assert items_of("item;price,EUR\ntea;4,50\n", delimiter=";", **options) == expected
+    assert items_of("item\tprice,EUR\ntea\t4,50\n", "a.tsv", **options) == expected
+
+
+def test_columns_without_a_name_of_their_own_are_named_by_their_position():
+    assert items_of(",a,a,a_2\n0,x,y,z\n", key="column_1") == [{"column_1": "0", "a_2_": "x", "a_3": "y", "a_2": "z"}]
+    assert items_of('"","","id"\n1,,2\n') == [{"column_1": "1", "id": "2"}]
 
 
 def test_the_user_decides_what_quotes_mean():
@@ -108,10 +151,10 @@ def test_a_cell_that_looks_like_rows_is_imported_if_it_cannot_be_any(run, router
     assert "Line 2 and the lines up to its closing quote were read as one row." in done.err
 
 
-@pytest.mark.parametrize("header", ["id, city", "id,city"])
-def test_spaces_after_delimiters_are_kept_with_a_warning_or_skipped(run, router, header):
-    done = run("import", "-", "--key", "city", stdin=f"{header}\n1, London\n".encode())
-    assert ([*router.store], "pass --skip-spaces" in done.err) == ([b" London"], True)
+@pytest.mark.parametrize(("header", "keep"), [("id, city", ["--no-skip-spaces"]), ("id,city", [])])
+def test_spaces_after_delimiters_are_kept_or_skipped(run, router, header, keep):
+    done = run("import", "-", "--key", "city", *keep, stdin=f"{header}\n1, London\n".encode())
+    assert ([*router.store], "pass --skip-spaces" in done.err) == ([b" London"], not keep)
     done = run("import", "-", "--key", "city", "--skip-spaces", stdin=f'{header}\n1, "Paris, TX"\n'.encode())
     assert (router.store[b"Paris, TX"], "--skip-spaces" in done.err) == (b'{"id":"1","city":"Paris, TX"}', False)
 
@@ -144,7 +187,7 @@ def test_detection_changes_no_stored_row():
     assert items_of("[n],id\n1,2\n") == [{"[n]": "1", "id": "2"}]
     assert items_of(JSONL, "plain.jsonl.gz") == items_of(JSONL, "export.csv", key="ID") == ITEMS
     assert [row.key for row in ImportReader(io.BytesIO(b"ID,id\n1,2\n"), "a.csv", ReadOptions(key="id"))] == [b"2"]
-    assert list(ImportReader(io.BytesIO(b"Key, VALUE\na, 1\n"), "a.csv", ReadOptions())) == [(b"a", b" 1", 0)]
+    assert list(ImportReader(io.BytesIO(b"Key,VALUE\na, 1\n"), "a.csv", ReadOptions())) == [(b"a", b" 1", 0)]
 
 
 def test_a_row_has_the_json_spelling_of_earlier_releases():
@@ -158,7 +201,9 @@ def random_file(rng):
     items = [{"id": str(n), "text": "".join(rng.choices('a"\\{}[],;\t\n é😀', k=rng.randrange(40)))} for n in range(12)]
     if rng.random() < 0.5:
         items = [item | {"more": [{"x": {"y": item["text"]}}, {}]} for item in items]
-        text = json.dumps(items, indent=rng.choice([None, 1]), ensure_ascii=rng.random() < 0.5)
+        documents = rng.choice([[items], [items[:5], items[5:]], items])
+        style = {"indent": rng.choice([None, 0, 1]), "ensure_ascii": rng.random() < 0.5}
+        text = rng.choice(["", " ", "\n", "\ufeff", "\r\n\ufeff"]).join(json.dumps(each, **style) for each in documents)
     else:
         writer = csv.DictWriter(out := io.StringIO(), ["id", "text"], delimiter=rng.choice(",;\t|"))
         writer.writeheader()
@@ -174,7 +219,7 @@ def test_random_files_at_any_chunk_boundary(monkeypatch):
         items, data = random_file(rng)
         for module in (decoding, lines):
             monkeypatch.setattr(module, "CHUNK_BYTES", rng.randrange(16, 60))
-        assert items_of(data, quotes="csv") == items, seed
+        assert items_of(data, "a", quotes="csv") == items, seed
         at = rng.randrange(len(data))
         try:
             items_of(data[:at] + rng.randbytes(rng.randrange(3)) + data[at + 1 :])

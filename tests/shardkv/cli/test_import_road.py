@@ -250,37 +250,38 @@ def test_a_table_resumes_inside_a_text_file(importer, monkeypatch, whole, row, b
     assert [sale.id for sale in sales.scan()] == [1, 2, 3, 5, 6]
 
 
-def test_warnings_name_the_column(importer):
+def test_a_column_that_would_give_wrong_keys_or_values_is_refused(importer):
     importer.command = ["import", "--last-wins"]
     noon = datetime(2026, 3, 1, 12)
     for first, second, expected in [
         ([1, 2], {"x": [2.0]}, "one id"),
         ([1, 2], "x\n2.0\n", "one id"),
         ([noon], {"x": [noon.replace(tzinfo=UTC)]}, "one instant"),
-        ([1.0], {"x": [2.0**60]}, "lost digits"),
         ([1], pa.table([[2]], pa.schema([pa.field("x", "int64", metadata={"ARROW:extension:name": "odd"})])), "raw"),
     ]:
-        importer(write("a", {"x": first}), write("b", second), "--key", "x")
-        assert expected in importer.messages and 'column "x"' in importer.messages
+        message = importer.refused(write("a", {"x": first}), write("b", second), "--key", "x")
+        assert expected in message and '"x"' in message and not importer.rows()
+    assert importer(write("a", {"x": [2.0**60]}), "--key", "{x:.0f}")["imported"] == 1
     assert importer(write("a", {"x": [2]}), write("b", {"x": [2.0]}), "--key", "{x:.0f}")["repeated"] == 1
     assert "two keys" not in importer.messages
 
 
 @pytest.mark.long
-def test_the_intervals_and_variants_of_duckdb_get_a_warning(importer):
+def test_the_intervals_and_variants_of_duckdb_are_refused(importer):
     import duckdb
 
     duckdb.sql("copy (select 1 id, [interval 1 day] a, {'n': 1}::variant b, uuid() c, null d) to 'a.parquet'")
-    importer("a.parquet", "--key", "id")
-    assert [name for name in "abcd" if f'column "{name}"' in importer.messages] == ["a", "b"]
+    assert 'column "b" has the type VARIANT' in importer.refused("a.parquet", "--key", "id", "--ignore", "a")
+    assert 'column "a" has the type INTERVAL' in importer.refused("a.parquet", "--key", "id", "--ignore", "b")
+    assert importer("a.parquet", "--key", "id", "--ignore", "a", "--ignore", "b")["imported"] == 1
 
 
 def test_chosen_columns(importer):
     rows = [{"key": f"k{number}", "Value": "1", "more": "x"} for number in range(3)]
     csv = "key,Value,more\n" + "".join(",".join(row.values()) + "\n" for row in rows)
     for data in (pa.Table.from_pylist(rows), json.dumps(rows), csv):
-        importer(write("a", data), "--key", "key", "--columns", "value,mroe")
-        assert list(importer.rows().values()) == [{"Value": "1"}] * 3 and '"mroe"' in importer.messages
+        importer(write("a", data), "--key", "key", "--columns", "value")
+        assert list(importer.rows().values()) == [{"Value": "1"}] * 3
         importer("a", "--ignore", "more")
         assert list(importer.rows().values()) == [1] * 3
 

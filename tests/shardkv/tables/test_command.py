@@ -142,7 +142,7 @@ def test_an_export_says_that_it_writes_no_parquet(items, command, tmp_path):
 def test_an_import_names_a_pattern_that_matches_no_file(items, command, tmp_path):
     (tmp_path / "in" / "old").mkdir(parents=True)
     command("export", "items", tmp_path / "in" / "old" / "items.jsonl")
-    assert "matches 'old'" in command("import", "items", tmp_path / "in", "--exclude", "old").err
+    assert 'No file matches "old"' in command("import", "items", tmp_path / "in", "--exclude", "old").err
 
 
 def test_an_export_skips_a_damaged_record_and_says_so(db, items, command):

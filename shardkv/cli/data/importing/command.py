@@ -46,7 +46,9 @@ reading_options = combined(
         metavar="N",
         help="Line with the column names.  [default: detected]",
     ),
-    click.option("--skip-spaces", is_flag=True, help="Ignore spaces at the start of a cell, as in `a, b`."),
+    click.option(
+        "--skip-spaces/--no-skip-spaces", default=None, help="Drop or keep spaces at the start of a cell, as in `a, b`."
+    ),
     click.option("--keep-headers", is_flag=True, help="Import rows that equal the header; do not skip them."),
 )
 """How to read a file of columns. `ReadOptions` takes their values."""
@@ -179,8 +181,11 @@ def import_command(
     A warning names a padded number that will not sort in its place because it is negative or too wide.
 
     --columns and --ignore choose among the columns of the top level. The key can also use those that are not stored.
-    If --columns leaves nothing of the input, the import stops before its first row. A name that a header or schema
-    lacks gets a warning at that point.
+    A name that no row has stops the import before its first row. To find out, the import may read all of a JSON file
+    first, and keeps what it has read of a pipe in `TMPDIR`.
+
+    The import also stops if files write the key's column differently, such as `2` and `2.0`. It compares their first
+    rows before it stores any.
 
     # Tables, queues and logs
 
@@ -193,19 +198,28 @@ def import_command(
 
     # Text files
 
-    JSON can be one object per line, or an array of objects. The delimiter can be a comma, semicolon, tab, vertical bar,
-    or the one in a `sep=` line. Each file has its own header: the first line with the columns that you need, below at
-    most 50 lines of titles. Titles, empty rows and repeated headers are skipped and reported, except in a file with a
-    single column, where a row that equals the header is data. A header that returns in another order stops the import.
+    JSON can be objects that follow each other, on one line each or indented, or arrays of objects. Files of one format
+    may be joined, as by `cat`.
 
-    A space after each delimiter stays in the keys and values, with a warning, unless you pass --skip-spaces. If a quote
-    in a TSV file joins lines that also look like rows, the import stops and asks for --quotes.
+    The delimiter can be a comma, semicolon, tab, vertical bar, or the one in a `sep=` line. If two of them fit the
+    header and the first rows, the import asks for --delimiter.
+
+    Each file has its own header: the first line with the columns that you need, below at most 50 lines of titles. If a
+    line above it may be a row, the import stops and asks for --header-line. Titles, empty rows and repeated headers are
+    skipped and reported, except in a file with a single column, where a row that equals the header is data. A header
+    that returns in another order stops the import.
+
+    Columns with an empty or a repeated name are named by their position, as in `column_1`, or `price_3` and `price_4`.
+    A row lacks an unnamed column where its cell is empty.
+
+    A header with a space after each delimiter needs --skip-spaces or --no-skip-spaces. If a quote in a TSV file joins
+    lines that also look like rows, the import stops and asks for --quotes.
 
     Compression and Unicode are recognized by the content. A file of `zstd --long` needs as much memory as its window,
     at most 2 GiB. A byte order mark takes precedence over --encoding.
 
-    An 8-bit encoding cannot be detected, so pass --encoding. Save a workbook as CSV first. A row can have up to 24 MiB
-    and 500,000 columns; a longer one often means a quote that is never closed.
+    An 8-bit encoding cannot be detected, so pass --encoding. Save a workbook as CSV first, and unpack an archive.
+    A row can have up to 24 MiB and 500,000 columns; a longer one often means a quote that is never closed.
 
     # Folders
 
@@ -218,11 +232,13 @@ def import_command(
     does an Arrow stream that lacks its end.
 
     --include and --exclude match a file's name, or its path below the folder, as in `'*.parquet'` or `'day=03/*'`.
+    A pattern that matches no file stops the import.
 
     The files of Iceberg, Delta Lake and Hudi also hold deleted rows, so the folder of such a table is refused. Files
     and folders inside it need --allow-deleted, and `--json` then has the field `deleted_rows_may_return`.
 
     With --key, a folder below it such as `day=2026-03-01/` adds a string column, unless the file has that column.
+    Without --key, such a column needs --ignore.
 
     # Repeated keys
 
@@ -262,15 +278,17 @@ def import_command(
     written with page checksums. A type that pyarrow lacks, such as the `Int128` of Polars, makes the whole file
     unreadable, so cast that column where the file is written.
 
-    A row can have up to 24 MiB here too. A child process decodes the file. On Linux, it may take about 500 MiB plus 100
-    times the size of the file, and a row, a page of Parquet or a batch of Arrow that needs more is refused.
+    A row can have up to 24 MiB here too. A child process decodes the file. On Linux, it may take about 500 MiB, plus
+    100 times the size of the file, plus 4 MiB for each of up to 1,024 columns that it reads. A row, a page of Parquet
+    or a batch of Arrow that needs more is refused.
 
     With `--key`, each row is stored as a JSON object, by "Types of columns" below. Decimals become strings. A
     timestamp always has nine decimals, so that it sorts in a key: `2026-03-01T08:00:00.250000000Z`, without the `Z` if
     its column has no zone. Years must be between 1 and 9999.
 
-    A warning names a column that is stored as its raw encoding, such as Parquet's `INTERVAL` or `VARIANT`, and a column
-    of the key that two files write differently, such as `2` and `2.0`.
+    Parquet's `ENUM` is text. A column of which pyarrow reads only the raw encoding, such as `INTERVAL` or `VARIANT`,
+    needs a cast or --ignore. A float from 2^53 may be an id that has lost digits, so a key takes it only with a format,
+    as in `{id:.0f}`.
 
     # Expiries
 
@@ -301,7 +319,7 @@ def _from_redis(
         raise click.UsageError("A Redis cannot be combined with other sources. Import one file or URL at a time.")
     prefix = given.pop("prefix").encode(errors="surrogateescape")
     allow_partial = given.pop("allow_partial")
-    _refuse(given, "to files")
+    _refuse(given | {"no_skip_spaces": given["skip_spaces"] is False}, "to files")
     import_redis(target, urls[0], prefix, resume=resume, allow_partial=allow_partial, strings_only=strings_only)
 
 
