@@ -22,7 +22,7 @@ import msgspec
 
 import shardkv.admin
 import shardkv.backup
-from shardkv.cli.main import cli
+from shardkv.cli.main import TASKS, cli
 from shardkv.pytest_plugin import ShardkvCluster
 from shardkv.servers.web import metric_help
 
@@ -233,14 +233,19 @@ def common_options():
 
 def command_line():
     yield from ("# Command line", NOTICE, *paragraphs(cli.help), "## Commands")
-    rows = [
-        (link(path.split()[1], path, page), escaped(command.get_short_help_str(limit=200)))
+    rows = {
+        path.split()[1]: (link(path.split()[1], path, page), escaped(command.get_short_help_str(limit=200)))
         for (page, _), listed in commands_by_page().items()
         for path, command in listed
         if path.count(" ") == 1
-    ]
-    yield table(["command", "purpose"], rows)
-    yield from ("## Common options", "Before the command:", table(["option", "meaning"], options(cli)))
+    }
+    for task, names in TASKS.items():
+        yield from (f"### {task}", table(["command", "purpose"], [rows[name] for name in names]))
+    yield from (
+        "## Common options",
+        "Before a command that lists them, as well as after it:",
+        table(["option", "meaning"], options(cli)),
+    )
     yield "After a command that lists them, along with `--help`:"
     yield table(["option", "meaning"], sorted(common_options().items()))
 

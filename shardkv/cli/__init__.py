@@ -1,6 +1,8 @@
 """The `shardkv` command. Commands parse and print; the work is done by the clients, `Admin` and the launcher.
 
-    main                            `COMMANDS` names the module of each command; the exit codes
+    main                            `TASKS` names the module of each command; the exit codes
+    command_line                    options before the command, and empty ones
+    json_output                     the one object with the result and the error
     options, admin_options          the options and output formats that commands share
     wait_limit                      --timeout of the commands that wait for work in the cluster
     key_arguments, completion       keys as arguments, with their escapes; tab completion

@@ -15,6 +15,7 @@ from shardkv.base.this_machine import for_sudo
 from shardkv.base.units import counted, parse_size, table
 from shardkv.base.units import size_text as size_text
 from shardkv.base.units import time_text as time_text
+from shardkv.cli.json_output import current_output
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import (
     SECONDS,
@@ -286,6 +287,9 @@ def states_of(admin: Admin, job: Job) -> Iterator[Job]:
 
 def exit_code_of(job: Job) -> int:
     """Return the exit code for a job: 0 if it is running or done, 1 if it was cancelled, 3 if it failed."""
+    if job.ended and job.state != "done":
+        hint = "Fix the cause, and repeat the command." if job.state == "failed" else ""
+        current_output().fail(f"job_{job.state}", job_line(job), hint, {"job": job.id})
     return {"cancelled": NOT_FOUND, "failed": UNAVAILABLE}.get(job.state, 0)
 
 

@@ -9,6 +9,8 @@ import gc
 import io
 import os
 import sys
+from collections.abc import Container
+from functools import partial
 from importlib import import_module
 from typing import Any
 lazy from difflib import get_close_matches
@@ -17,9 +19,11 @@ import click
 
 from shardkv import __version__
 from shardkv.cli.closed_streams import replace_closed_streams
+from shardkv.cli.command_line import CommandLine
+from shardkv.cli.json_output import OUTPUT, JsonOutput, current_output
 from shardkv.cli.options import keyspaces
 from shardkv.cli.terminal import echo
-from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, RequestError, ShardKVError
+from shardkv.errors import ConditionFailed, ConfigError, RequestError, ShardKVError
 lazy from shardkv.base.kernels import why_uncompiled
 lazy from shardkv.base.this_machine import for_sudo
 lazy from shardkv.cli.completion import answer
@@ -27,47 +31,64 @@ lazy from shardkv.cli.progress import message_when_slow
 
 NOT_FOUND, USAGE, UNAVAILABLE, INTERRUPTED = 1, 2, 3, 130
 
-COMMANDS = {
-    "cluster": ("shardkv.cli.admin.cluster:cluster", "Start, stop and inspect a cluster on this machine."),
-    "put": ("shardkv.cli.data.key_commands:put", "Store a value under a key."),
-    "get": ("shardkv.cli.data.key_commands:get", "Print the value of a key."),
-    "delete": ("shardkv.cli.data.key_commands:delete", "Delete one or more keys."),
-    "pop": ("shardkv.cli.data.key_commands:pop", "Delete a key and print the value it had."),
-    "incr": ("shardkv.cli.data.key_commands:incr", "Increment the number stored under a key."),
-    "batch": ("shardkv.cli.data.key_commands:batch", "Store several values at once."),
-    "exists": ("shardkv.cli.data.key_commands:exists", "Check whether a key exists."),
-    "ttl": ("shardkv.cli.data.key_commands:ttl", "Print the seconds until a key expires."),
-    "expire": ("shardkv.cli.data.key_commands:expire", "Expire a key after some seconds."),
-    "persist": ("shardkv.cli.data.key_commands:persist", "Remove the TTL of a key."),
-    "scan": ("shardkv.cli.data.ranges:scan", "List keys and values in key order."),
-    "range": ("shardkv.cli.data.ranges:list_range", "List the keys between two keys, both included."),
-    "count": ("shardkv.cli.data.ranges:count", "Count keys."),
-    "delete-range": ("shardkv.cli.data.ranges:delete_range", "Delete the keys in a range."),
-    "drop-range": ("shardkv.cli.data.drop_range:drop_range", "Drop a large range of keys by whole files."),
-    "watch": ("shardkv.cli.data.watch:watch", "Print the changes of keys as they happen."),
-    "lock": ("shardkv.cli.data.lock:lock", "Run a command while holding a lock."),
-    "table": ("shardkv.cli.data.tables.commands:table", "List, query, verify, import and export tables."),
-    "queue": ("shardkv.cli.data.queues:queue", "List queues; put, find and cancel jobs; retry dead letters."),
-    "ping": ("shardkv.cli.data.key_commands:ping", "Measure the round trip to the router."),
-    "import": ("shardkv.cli.data.importing.command:import_command", "Import Parquet, JSON, CSV or TSV files."),
-    "export": ("shardkv.cli.data.export:export", "Export a keyspace as JSON lines or Parquet."),
-    "backup": ("shardkv.cli.admin.backup:backup", "Create, verify and restore backups."),
-    "standby": ("shardkv.cli.admin.standby:standby", "Keep a second site ready, and switch to it."),
-    "shell": ("shardkv.cli.data.shell:shell", "Start an interactive shell with history and completion."),
-    "bench": ("shardkv.cli.data.bench:bench", "Measure throughput and latency of a workload."),
-    "shard": ("shardkv.cli.admin.admin_commands:shard", "List, split, merge and move shards."),
-    "keyspace": ("shardkv.cli.admin.admin_commands:keyspace", "Create, list and drop keyspaces."),
-    "job": ("shardkv.cli.admin.admin_commands:job", "Show and control jobs (moves, splits, merges)."),
-    "user": ("shardkv.cli.admin.users:user", "Add users, and grant or revoke their rights."),
-    "web": ("shardkv.cli.admin.monitoring:web", "Serve the status page and Prometheus metrics."),
-    "host": ("shardkv.cli.admin.host:host", "Set up a cluster on several machines."),
-    "meta": ("shardkv.cli.admin.meta:meta", "Run a metadata process, or rebuild its data."),
-    "node": ("shardkv_node.__main__:node", "Run a single storage node."),
-    "router": ("shardkv_router.__main__:router", "Run a single router."),
-    "completion": ("shardkv.cli.completion:completion", "Set up completion for bash, zsh or fish."),
-    "store": ("shardkv_node.offline.store_command:store", "Inspect, verify, repair and compact a store offline."),
+TASKS = {
+    "Run a cluster": {
+        "cluster": ("shardkv.cli.admin.cluster:cluster", "Start, stop and inspect a cluster on this machine."),
+        "host": ("shardkv.cli.admin.host:host", "Set up a cluster on several machines, for production."),
+        "keyspace": ("shardkv.cli.admin.admin_commands:keyspace", "Create, list and drop keyspaces."),
+        "user": ("shardkv.cli.admin.users:user", "Add users, and grant or revoke their rights."),
+        "web": ("shardkv.cli.admin.monitoring:web", "Serve the status page and Prometheus metrics."),
+    },
+    "Protect its data": {
+        "backup": ("shardkv.cli.admin.backup:backup", "Create, verify and restore backups."),
+        "standby": ("shardkv.cli.admin.standby:standby", "Keep a second site ready, and switch to it."),
+    },
+    "Read and write keys": {
+        "put": ("shardkv.cli.data.key_commands:put", "Store a value under a key."),
+        "get": ("shardkv.cli.data.key_commands:get", "Print the value of a key."),
+        "delete": ("shardkv.cli.data.key_commands:delete", "Delete one or more keys."),
+        "pop": ("shardkv.cli.data.key_commands:pop", "Delete a key and print the value it had."),
+        "incr": ("shardkv.cli.data.key_commands:incr", "Increment the number stored under a key."),
+        "batch": ("shardkv.cli.data.key_commands:batch", "Store several values at once."),
+        "exists": ("shardkv.cli.data.key_commands:exists", "Check whether a key exists."),
+        "ttl": ("shardkv.cli.data.key_commands:ttl", "Print the seconds until a key expires."),
+        "expire": ("shardkv.cli.data.key_commands:expire", "Expire a key after some seconds."),
+        "persist": ("shardkv.cli.data.key_commands:persist", "Remove the TTL of a key."),
+    },
+    "Work on ranges of keys": {
+        "scan": ("shardkv.cli.data.ranges:scan", "List keys and values in key order."),
+        "range": ("shardkv.cli.data.ranges:list_range", "List the keys between two keys, both included."),
+        "count": ("shardkv.cli.data.ranges:count", "Count keys."),
+        "watch": ("shardkv.cli.data.watch:watch", "Print the changes of keys as they happen."),
+        "delete-range": ("shardkv.cli.data.ranges:delete_range", "Delete the keys in a range."),
+        "drop-range": ("shardkv.cli.data.drop_range:drop_range", "Drop a large range of keys by whole files."),
+    },
+    "Use tables, queues and locks": {
+        "table": ("shardkv.cli.data.tables.commands:table", "List, query, verify, import and export tables."),
+        "queue": ("shardkv.cli.data.queues:queue", "List queues; put, find and cancel jobs; retry dead letters."),
+        "lock": ("shardkv.cli.data.lock:lock", "Run a command while holding a lock."),
+    },
+    "Import and export": {
+        "import": ("shardkv.cli.data.importing.command:import_command", "Import Parquet, JSON, CSV or TSV files."),
+        "export": ("shardkv.cli.data.export:export", "Export a keyspace as JSON lines or Parquet."),
+    },
+    "Explore and measure": {
+        "shell": ("shardkv.cli.data.shell:shell", "Start an interactive shell with history and completion."),
+        "ping": ("shardkv.cli.data.key_commands:ping", "Measure the round trip to the router."),
+        "bench": ("shardkv.cli.data.bench:bench", "Measure throughput and latency of a workload."),
+        "completion": ("shardkv.cli.completion:completion", "Set up completion for bash, zsh or fish."),
+    },
+    "Manage shards and single processes": {
+        "shard": ("shardkv.cli.admin.admin_commands:shard", "List, split, merge and move shards."),
+        "job": ("shardkv.cli.admin.admin_commands:job", "Show and control jobs (moves, splits, merges)."),
+        "node": ("shardkv_node.__main__:node", "Run a single storage node."),
+        "router": ("shardkv_router.__main__:router", "Run a single router."),
+        "meta": ("shardkv.cli.admin.meta:meta", "Run a metadata process, or rebuild its data."),
+        "store": ("shardkv_node.offline.store_command:store", "Inspect, verify, repair and compact a store offline."),
+    },
 }
-"""The location of each command, as `module:function`, and its line in `shardkv --help`."""
+"""By heading of `shardkv --help`: the location of each command, as `module:function`, and its line there."""
+COMMANDS = {name: entry for commands in TASKS.values() for name, entry in commands.items()}
 SUGGESTIONS = {
     "set": "put",
     "up": "cluster up",
@@ -78,16 +99,6 @@ SUGGESTIONS = {
     "stop": "cluster down",
 }
 """What users mean by names that are spelled unlike any command, or like the wrong one."""
-
-WIDER_THAN = {
-    "keyspace": (
-        *(f"cluster {name}" for name in ("compact", "down", "rebalance", "recover", "remove-node", "restart", "up")),
-        *("cluster set-replicas", "cluster settings", "backup prune", "backup unfollow"),
-        *("standby", "host", "meta", "store"),
-    ),
-    "router": ("host", "store", "cluster up"),
-}
-"""By option before the command: the commands that refuse it, since they would change more or something else."""
 
 BRIEF = {"put", "get", "delete", "pop", "incr", "batch", "exists", "ttl", "expire", "persist", "scan", "range", "count"}
 """Commands that make one call, and would spend most of their time on imports. They load only the modules that they use.
@@ -124,10 +135,13 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        for option, commands in WIDER_THAN.items():
-            for name in {args[0], " ".join(args[:2])}.intersection(commands):
-                if ctx.params.get(option) is not None and not ctx.resilient_parsing:
-                    raise click.UsageError(f"--{option} does not limit what `{name}` changes. Leave it out.", ctx)
+        if not ctx.resilient_parsing:
+            line = CommandLine.read(ctx, args)
+            if not isinstance(line.command, click.Group):
+                current_output().is_wanted = "--json" in line.given_options()
+            line = line.with_options(ctx, ctx.params)
+            line.refuse_empty_options(ctx)
+            args = [*line.names, *line.words]
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
@@ -136,8 +150,17 @@ class LazyGroup(click.Group):
             raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items()])
+        list_by_task(formatter)
+
+
+def list_by_task(formatter: click.HelpFormatter, *, without: Container[str] = ()) -> None:
+    """Write the commands under their headings."""
+    width = max(map(len, COMMANDS))
+    for task, commands in TASKS.items():
+        with formatter.section(task):
+            formatter.write_dl(
+                [(name.ljust(width), line) for name, (_, line) in commands.items() if name not in without]
+            )
 
 
 def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -180,10 +203,6 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
       shardkv get user:1000
       shardkv scan --prefix user: --limit 10
     """
-    given = {name: value for name, value in (("router", router), ("keyspace", keyspace)) if value}
-    ctx.obj = {**(ctx.obj or {}), **given}
-    if given:
-        ctx.obj.pop("client", None)
     if ctx.invoked_subcommand == "store":  # these commands work offline, and may take long
         ctx.with_resource(message_when_slow("Still working on the store ..."))
 
@@ -199,28 +218,51 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
         return answer(cli, instruction)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="surrogateescape")  # a path that is not UTF-8 is printed as it is
+    words = sys.argv[1:] if arguments is None else arguments
+    output, code = JsonOutput(is_wanted="--json" in words), 0
     try:
-        result = cli.main(args=arguments, prog_name="shardkv", standalone_mode=False, obj=obj)
+        with OUTPUT.set(output):
+            code = _run(words, obj, output)
+        output.finish(code)
         sys.stdout.flush()
-        if closed_stdout is not None and closed_stdout.lost_output and not result:
-            raise InvalidArgument(
-                "Standard output is closed. The command ran, but its output is lost.",
-                hint=f"To discard the output, redirect it to {os.devnull}.",
-            )
+    except BrokenPipeError:  # stdout was closed, as in `shardkv scan | head`: discard further output
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return code
+    if closed_stdout is not None and closed_stdout.lost_output and not code:
+        problem = "Standard output is closed. The command ran, but its output is lost."
+        echo(f"Error: {problem} To discard the output, redirect it to {os.devnull}.", err=True)
+        return USAGE
+    return code
+
+
+def _run(words: list[str], obj: dict[str, Any] | None, output: JsonOutput) -> int:
+    """Run a command line, report its error, and return the exit code."""
+    try:
+        result = cli.main(args=words, prog_name="shardkv", standalone_mode=False, obj=obj)
     except click.ClickException as error:
         error.show(shown := io.StringIO())
         echo(shown.getvalue(), err=True, nl=False)  # it may quote stored text
-        return USAGE if isinstance(error, click.UsageError) else error.exit_code
+        if not isinstance(error, click.UsageError):
+            output.fail(ShardKVError.code, error.format_message())
+            return error.exit_code
+        output.fail("usage", error.format_message(), f"See `{error.ctx.command_path} --help`." if error.ctx else "")
+        return USAGE
     except (click.Abort, KeyboardInterrupt) as error:
-        click.echo(f"Interrupted. {error.__cause__ or error}".rstrip(), err=True)
+        message = f"Interrupted. {error.__cause__ or error}".rstrip()
+        click.echo(message, err=True)
+        output.fail("interrupted", message)
         return INTERRUPTED
-    except BrokenPipeError:  # stdout was closed, as in `shardkv scan | head`: discard further output
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 0
+    except BrokenPipeError:
+        raise
     except ShardKVError as error:
-        words = sys.argv[1:] if arguments is None else arguments
-        echo(for_sudo(f"Error: {error}", of_host_command=words[:1] == ["host"]), err=True)
+        advised = partial(for_sudo, of_host_command=words[:1] == ["host"])
+        echo(advised(f"Error: {error}"), err=True)
+        output.fail(error.code, advised(error.message), advised(error.hint), error.detail)
         return exit_code(error)
+    except Exception as error:
+        output.fail("internal", f"{type(error).__name__}: {error}", "Standard error has the traceback.")
+        output.finish(1)
+        raise
     return result if isinstance(result, int) else 0
 
 

@@ -104,7 +104,7 @@ def create(
 @identity_options
 @rate_option
 @quiet_option
-@json_option("Print a JSON object for each stored moment.")
+@json_option("Print a JSON object for each stored moment.", is_stream=True)
 @with_admin
 def follow(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bool, **options: Any) -> None:
     """Store all changes until it is stopped, so that `restore --at` can go back to any moment.

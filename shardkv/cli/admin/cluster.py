@@ -25,6 +25,7 @@ from shardkv.cli.options import (
     SecondsType,
     as_json,
     confirm,
+    expected_router_option,
     json_option,
     router_address,
     router_options,
@@ -43,7 +44,7 @@ lazy from shardkv.admin import Admin
 lazy from shardkv.admin.switches import set_switch
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
 lazy from shardkv.cli.admin.cluster_status import cluster_text, seen_by_router, serves, with_diagnosis
-lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory, is_default_cluster
+lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection, is_default_cluster
 lazy from shardkv.launcher.detached import run_detached, stay_detached
 lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
 lazy from shardkv.launcher.last_start import next_start
@@ -242,9 +243,7 @@ def up(
             )
             for name, is_on in switches.items():
                 serving &= _set_switch(config, name, is_on=is_on)
-        if wants_json():
-            text = as_json(cluster_status(ClusterPaths(config.cluster.data_dir)))
-        click.echo(text)
+        show(cluster_status(ClusterPaths(config.cluster.data_dir)) if wants_json() else None, text)
         return 0 if serving else UNAVAILABLE
 
     def show_summary(started: Started) -> None:
@@ -397,8 +396,9 @@ def status(
 
 def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, router: str | None) -> dict[str, Any]:
     """Return the status of the selected cluster; with its processes if it runs in the data directory."""
-    if router and data_dir:
-        raise click.UsageError("--router and --data-dir both select a cluster; pass only one of them.")
+    if router and (data_dir or config_file):
+        other = "--data-dir" if data_dir else "--config"
+        raise click.UsageError(f"--router and {other} both select a cluster; pass only one of them.")
     if router or (data_dir is None and config_file is None):
         address, _ = selected_cluster(ctx, router, None)
         if router is not None or not is_default_cluster(without_password(address)):
@@ -421,6 +421,7 @@ def _watched_routers(ctx: click.Context, router: str | None, data_dir: str | Non
 @click.argument("name", required=False)
 @click.option("--rolling", is_flag=True, help="Restart all processes, one at a time.")
 @_data_dir
+@expected_router_option
 @config_option
 @click.option("--timeout", type=SECONDS, default=60.0, help="Seconds to wait for each process to restart.")
 @yes_option
@@ -502,6 +503,7 @@ def restart(
 
 @cluster.command()
 @_data_dir
+@expected_router_option
 @config_option
 @json_option()
 def down(data_dir: str | None, config_file: str | None) -> None:
@@ -524,10 +526,11 @@ def down(data_dir: str | None, config_file: str | None) -> None:
 @cluster.command(short_help="Print the last lines of the logs.")
 @click.argument("name", required=False)
 @_data_dir
+@expected_router_option
 @config_option
 @click.option("-f", "--follow", "keep_following", is_flag=True, help="Follow the logs until Ctrl-C.")
 @click.option("-n", "--lines", default=20, type=click.IntRange(0), help="Number of lines from each log.")
-@json_option("Print each line as a JSON object.")
+@json_option("Print each line as a JSON object.", is_stream=True)
 def logs(
     name: str | None,
     data_dir: str | None,
@@ -580,8 +583,7 @@ def _log_files(layout: ClusterPaths, name: str | None) -> list[Path]:
 
 
 def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, ClusterPaths]:
-    if data_dir is None and config_file is None:
-        check_default_directory()
+    check_selection(data_dir or config_file, "--config" if config_file and not data_dir else "--data-dir")
     config = load_config(config_file, {"cluster.data_dir": data_dir})
     check_cluster_id(config.cluster.data_dir)
     return config, ClusterPaths(config.cluster.data_dir)

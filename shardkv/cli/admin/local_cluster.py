@@ -9,17 +9,34 @@ import socket
 import click
 lazy import psutil
 
-from shardkv.cli.options import without_password
-from shardkv.client.core.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
+from shardkv.cli.options import EXPECTED_ROUTER, without_password
+from shardkv.client.core.arguments import (
+    ANY_HOST,
+    DATA_DIR,
+    LOOPBACK,
+    VARIABLE,
+    address_in,
+    listener_in,
+    selecting_variable,
+    to_addresses,
+)
 from shardkv.errors import ClusterMismatch, InvalidArgument
 lazy from shardkv.client.core.cluster_folder import ClusterFolder
 lazy from shardkv.client.core.target import ID_VARIABLE
 
 
-def check_default_directory(how: str = "--data-dir") -> None:
-    """Raise InvalidArgument if --router or the environment selects another cluster. `how`: the argument to suggest."""
-    option = (click.get_current_context().find_root().obj or {}).get("router")
-    router = without_password(option or os.environ.get(VARIABLE, ""))
+def check_selection(directory: str | None, how: str = "--data-dir") -> None:
+    """Raise InvalidArgument if --router or the environment selects another cluster than the command would use.
+
+    `directory`: what the command line names to select one, if anything. `how`: the argument that does so.
+    """
+    ctx = click.get_current_context()
+    if directory is not None:
+        if ctx.meta.get(EXPECTED_ROUTER):
+            raise click.UsageError(f"--router and {how} both select a cluster; pass only one of them.")
+        return
+    option = ctx.meta.get(EXPECTED_ROUTER) or (ctx.find_root().obj or {}).get("router")
+    router = without_password(option or selecting_variable(VARIABLE) or "")
     if not router or is_default_cluster(router):
         return
     local = address_in(DATA_DIR)
@@ -32,7 +49,7 @@ def check_default_directory(how: str = "--data-dir") -> None:
 
 def check_cluster_id(directory: str) -> None:
     """Raise ClusterMismatch if the environment has the id of another cluster than the one in `directory`."""
-    wanted = os.environ.get(ID_VARIABLE, "").strip().lower()
+    wanted = (selecting_variable(ID_VARIABLE) or "").strip().lower()
     if wanted and (ids := ClusterFolder(directory).cluster_ids()) and wanted not in ids:
         raise ClusterMismatch(
             f"{os.path.abspath(directory)} holds cluster {min(ids)}, but {ID_VARIABLE} is {wanted}.",

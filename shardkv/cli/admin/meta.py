@@ -8,12 +8,12 @@ from typing import Any
 import click
 
 from shardkv.base.paths import expand_home
-from shardkv.cli.options import json_option, shape_options, wants_json
+from shardkv.cli.options import expected_router_option, json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
 from shardkv.servers.server_command import config_option, run_server, server_options
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
 lazy from shardkv.base.names import check_name
-lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
+lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection
 lazy from shardkv.host.layout import belongs_to_host
 lazy from shardkv.metadata.founding import Founding
 lazy from shardkv.metadata.service import MetaSettings, run_meta
@@ -49,6 +49,7 @@ def meta() -> None:
     metavar="STORE",
     help="`embedded`, or etcd://HOST:PORT,HOST:PORT/NAME, which must be empty. For etcds://, also pass --config.",
 )
+@expected_router_option
 @config_option
 @json_option("Print the report as a JSON object.")
 def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: str | None) -> int:
@@ -71,8 +72,8 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
       shardkv meta rebuild shardkv-data
       shardkv meta rebuild nodes --store etcd://10.0.0.1:2379,10.0.0.2:2379/shop
     """
-    if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
-        check_default_directory("the argument DIR")
+    is_named = click.get_current_context().get_parameter_source("directory") is not click.core.ParameterSource.DEFAULT
+    check_selection(directory if is_named else None, "the argument DIR")
     check_cluster_id(directory)
     os.umask(PRIVATE_UMASK)
     with message_when_slow(f"Reading the directories of the nodes in {directory} ..."):

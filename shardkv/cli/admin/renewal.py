@@ -8,9 +8,9 @@ import click
 
 from shardkv.base.paths import expand_home
 from shardkv.base.this_machine import for_sudo
-from shardkv.cli.options import json_option, show
+from shardkv.cli.options import expected_router_option, json_option, show
 from shardkv.cli.terminal import echo
-lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
+lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection
 lazy from shardkv.client.core.arguments import DATA_DIR
 lazy from shardkv.host import renewal
 lazy from shardkv.host.layout import HostRecord
@@ -114,6 +114,7 @@ def renew_certificates(join: str) -> None:
 
 @click.command("renew-certificate", short_help="Renew the certificate of `cluster up --secure`.")
 @click.option("--data-dir", type=expand_home, metavar="DIR", help="Its data directory.  [default: shardkv-data]")
+@expected_router_option
 @json_option()
 def renew_certificate(data_dir: str | None) -> None:
     """Issue the certificate of `cluster up --secure` again, for ten years, also after it has expired.
@@ -124,8 +125,7 @@ def renew_certificate(data_dir: str | None) -> None:
     Example:
       shardkv cluster renew-certificate
     """
-    if data_dir is None:
-        check_default_directory()
+    check_selection(data_dir)
     check_cluster_id(data_dir or DATA_DIR)
     path = secure.renew_certificate(Path(data_dir or DATA_DIR))
     show({"certificate": str(path)}, f"Renewed {path}.")

@@ -114,7 +114,7 @@ def cancel(admin: Admin, /) -> None:
 @identity_options
 @rate_option
 @quiet_option
-@json_option("Print a JSON object for each applied moment.")
+@json_option("Print a JSON object for each applied moment.", is_stream=True)
 @with_admin
 def run(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
     """Copy the keyspaces of the source, and apply its changes until it is stopped. --rate limits only the copies.

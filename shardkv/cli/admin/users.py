@@ -5,7 +5,7 @@ import sys
 import click
 
 from shardkv.base.units import table
-from shardkv.cli.admin_options import plain, selected_routers, with_admin
+from shardkv.cli.admin_options import plain, require_whole_cluster, selected_routers, with_admin
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import KEY, as_json, json_option, keyspaces, printable, wants_json
 from shardkv.cli.progress import cancel_slow_message
@@ -130,6 +130,8 @@ def grant(admin: Admin, name: str, right: str, keyspace: str | None, prefix: byt
       shardkv user grant shop write --keyspace orders --prefix eu:
       shardkv user grant prometheus monitor
     """
+    if right in CLUSTER_RIGHTS and keyspace is None:
+        require_whole_cluster(f"grants the right {right} on all keyspaces")
     admin.grant(name, right, keyspace=_selected(right, keyspace), prefix=prefix)
     _show_grant("Granted to", name, right, keyspace, prefix)
 

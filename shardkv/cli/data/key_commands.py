@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from shardkv.base.units import counted, printable_value
+from shardkv.cli.json_output import current_output
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import (
@@ -321,5 +322,6 @@ def ping(target: ClientOptions) -> None:
 
 def not_found(key: bytes) -> int:
     """Report a missing key on stderr, and return the exit code."""
-    echo(f"Not found: {printable(key)}", err=True)
+    echo(message := f"Not found: {printable(key)}", err=True)
+    current_output().fail("not_found", message, detail={"key": key})
     return NOT_FOUND

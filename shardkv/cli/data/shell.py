@@ -19,7 +19,7 @@ lazy from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 
 from shardkv.cli.data.key_commands import put
 from shardkv.cli.data.shell_line import split_line
-from shardkv.cli.main import COMMANDS, INTERRUPTED, USAGE, cli, exit_code, main
+from shardkv.cli.main import INTERRUPTED, USAGE, cli, exit_code, list_by_task, main
 from shardkv.cli.options import DEFAULT_KEYSPACE, ClientOptions, with_target
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
@@ -139,8 +139,7 @@ def _use(session: Session, names: list[str]) -> int:
 
 def _print_help() -> int:
     formatter = click.HelpFormatter(max_width=120)
-    with formatter.section("Commands"):
-        formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items() if name not in NOT_LISTED])
+    list_by_task(formatter, without=NOT_LISTED)
     with formatter.section("Only in the shell"):
         formatter.write_dl([*OWN_COMMANDS.items()])
     click.echo(f"{formatter.getvalue()}\n{VALUES_HELP}")

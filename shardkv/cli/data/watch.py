@@ -20,6 +20,7 @@ import click
 from shardkv.base.text_files import unicode_encoding
 from shardkv.base.units import printable_value
 from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.json_output import current_output
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
@@ -184,7 +185,9 @@ def _run(command: str, lines: bytes) -> None:
     code = subprocess.run(command, shell=True, input=lines, check=False).returncode
     if code:
         how = f"exited with {code}" if code > 0 else f"was ended by signal {-code}"
-        echo(f"Error: The command of --exec {how}. Run this again to continue with the same event.", err=True)
+        message, hint = f"The command of --exec {how}.", "Run this again to continue with the same event."
+        echo(f"Error: {message} {hint}", err=True)
+        current_output().fail("command_failed", message, hint)
         raise click.exceptions.Exit(1)
 
 

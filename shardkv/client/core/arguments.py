@@ -126,13 +126,21 @@ def default_cluster() -> tuple[str, str | None]:
     stopped cluster in ./shardkv-data counts as well: failing to reach it is better than using the cluster of another
     project.
 
-    Raises StorageError if ./shardkv-data cannot be read.
+    Raises StorageError if ./shardkv-data cannot be read, and InvalidArgument if the variable is empty.
     """
-    if addresses := os.environ.get(VARIABLE):
+    if addresses := selecting_variable(VARIABLE):
         return addresses, None
     if address := address_in(DATA_DIR):
         return address, DATA_DIR
     return DEFAULT_ADDRESS, None
+
+
+def selecting_variable(name: str) -> str | None:
+    """Return an environment variable that selects the cluster, or None. Raises InvalidArgument if it is empty."""
+    value = os.environ.get(name)
+    if value is not None and not value.strip():
+        raise InvalidArgument(f"The environment variable {name} is empty.", hint="Give it a value, or unset it.")
+    return value
 
 
 def address_in(data_dir: str | Path) -> str | None:

@@ -6,14 +6,13 @@ import re
 import shlex
 from pathlib import Path
 
-import click
 import pytest
 
 import shardkv.cli
 from shardkv import Admin, AsyncClient, Client
 from shardkv.backup import list_backups
-from shardkv.cli.main import cli
 from shardkv.client.core.target import DEFAULT_KEYSPACE, to_target
+from tests.shardkv.cli.command_tree import commands
 from tests.shardkv.cli.kept_cluster import keep_cluster
 from tests.worlds.cluster import cluster_world
 from tests.worlds.ports import free_port
@@ -34,7 +33,7 @@ NARROWED_ONLY_BY_OPTION = "backup create b; backup follow b; cluster history; cl
 IN_A_CLUSTER = """
     cluster add-node; cluster compact; cluster forget n; cluster forget-loss k; cluster rebalance; cluster recover n;
     cluster remove-node n; cluster set-replicas 3; cluster settings; cluster slow; cluster status; cluster wait;
-    cluster clients; cluster disconnect 3f9a1c0b72de;
+    cluster resize 1; cluster clients; cluster disconnect 3f9a1c0b72de;
     backup unfollow; backup verify b --repair;
     standby cancel; standby check; standby create b; standby dismiss; standby promote; standby resume-writes;
     standby run b; standby stop-writes; standby switch --from 127.0.0.1:1;
@@ -72,12 +71,6 @@ def lines(*lists):
     return [line.strip() for each in lists for line in each.split(";")]
 
 
-def commands(group=cli, path=""):
-    for name in group.list_commands(None):
-        command = group.get_command(None, name)
-        yield from commands(command, f"{path}{name} ") if isinstance(command, click.Group) else [(path + name, command)]
-
-
 @functools.cache
 def command_of(line):
     return next((name, command) for name, command in commands() if f"{line} ".startswith(f"{name} "))
@@ -100,8 +93,8 @@ def test_every_command_is_in_the_list_that_fits_its_options():
     expected = {}
     for options, lists in [
         ({"--router", "--keyspace"}, [IN_A_KEYSPACE, NARROWED_ONLY_BY_OPTION]),
-        ({"--router"}, [IN_A_CLUSTER]),
-        (set(), [IN_A_DIRECTORY, ON_THIS_MACHINE, WITHOUT_A_CLUSTER]),
+        ({"--router"}, [IN_A_CLUSTER, IN_A_DIRECTORY]),
+        (set(), [ON_THIS_MACHINE, WITHOUT_A_CLUSTER]),
     ]:
         expected |= {command_of(line)[0]: options for line in lines(*lists)}
     flags = {name: {flag for each in command.params for flag in each.opts} for name, command in commands()}
@@ -148,11 +141,11 @@ def test_a_command_for_a_directory_refuses_the_address_of_another_cluster(run_by
         assert done.code == 2 and "selects the cluster at 127.0.0.1:2" in done.err, line
 
 
-def test_an_option_that_cannot_limit_a_change_is_refused(run):
-    for line in lines(ON_THIS_MACHINE, "cluster up"):
-        assert "--router does not limit" in run("--router", "127.0.0.1:1", *line.split(), "--help").err, line
-    for line in lines(ON_THIS_MACHINE, "backup prune; backup unfollow; cluster recover; standby stop-writes"):
-        assert "--keyspace does not limit" in run("--keyspace", "shop", *line.split(), "--help").err, line
+def test_a_command_for_a_directory_refuses_an_address_beside_its_directory(run, tmp_path):
+    for line in lines(IN_A_DIRECTORY):
+        directory = [str(tmp_path)] if line == "meta rebuild" else ["--data-dir", str(tmp_path)]
+        done = run("--router", "127.0.0.1:1", *line.split(), *directory)
+        assert done.code == 2 and "both select a cluster" in done.err, line
 
 
 @pytest.mark.parametrize("option", ["--router", "--data-dir", "--keyspace"])
@@ -268,6 +261,12 @@ def test_a_change_of_all_keyspaces_is_refused_if_one_is_selected(run_in_shop, wo
         done = run_in_shop(line)
         assert done.code == 2 and ("shop is selected" if run_in_shop.is_url else "--keyspace") in done.err
     assert not changed(world)
+
+
+def test_a_right_on_the_cluster_is_not_granted_if_a_keyspace_is_selected(run_in_shop, world):
+    for right in ("admin", "backup", "monitor"):
+        assert run_in_shop(f"user grant ann {right}").code == 2
+    assert not world.admin.users()[0].grants
 
 
 def test_a_prefix_without_a_keyspace_means_default(run, world):

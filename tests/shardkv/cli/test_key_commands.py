@@ -80,7 +80,7 @@ def test_delete_range_deletes_no_more_than_was_meant(run, router):
     router.store = {b"a": b"1", b"b1": b"2", b"b2": b"3", b"c": b"4"}
     for arguments, says in [
         ([], "Pass a start and a stop, a prefix, or --all to delete every key."),
-        (["--prefix", ""], "Pass --all to delete every key."),
+        (["--prefix", ""], "--prefix is empty."),
         ([""], "Pass a start and a stop"),
         (["", "c"], "Pass a start, or --all"),
         (["b"], "Pass --prefix b for the keys that begin with it, or --all for all that follow."),
