@@ -54,6 +54,16 @@ _MIDNIGHT = re.compile(r"[T ]00:00:00(?:\.0+)?$")
 _FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r]")
 """What a spreadsheet may compute, if a cell starts with it. In East Asia, that includes the full-width signs."""
 TEXT_MARK = "'"
+INNER_MARK = "'_"
+"""Follows a delimiter or a line break inside a cell. A lone apostrophe there is too common to be removed again."""
+_INNER_FORMULA = r"""(?:"|[^\S\t\r\n])*+[=+\-@\uff1d\uff0b\uff0d\uff20\t]"""
+_AFTER_INNER_MARK = f"(?:{INNER_MARK})*+{_INNER_FORMULA}"
+_INNER_MARKED = re.compile(rf"(?<=[,;|\t\r\n]){INNER_MARK}(?={_AFTER_INNER_MARK})")
+_NEEDS_INNER_MARK = {
+    ",": re.compile(rf"[;|\t\r\n](?={_AFTER_INNER_MARK})|,(?={INNER_MARK}{_AFTER_INNER_MARK})"),
+    "\t": re.compile(rf"[,;|\t\r\n](?={_AFTER_INNER_MARK})"),
+}
+"""By the delimiter of the file. A program that splits CSV at its commas respects its quotes."""
 _MAY_NEED_MARK = re.compile(f"\0(?:{TEXT_MARK}|{_FORMULA.pattern})")
 """Searches cells that each follow a zero byte."""
 _SWAP_MARKS = str.maketrans(",.", ".,")
@@ -134,18 +144,23 @@ def loses_digits(text: str) -> bool:
     return _BELOW_MICROSECONDS.search(text) is not None
 
 
-def cells_of(values: list[Any], kind: str, *, spreadsheet: bool) -> list[str]:
-    """Return the cell for each value of JSON, which has no line break. `kind` may be unknown. See also `marked`."""
-    cells = texts = b"\n".join(values).decode().split("\n")
-    if "null" in texts:
-        cells = ["" if text == "null" else text for text in texts]
+def cells_of(texts: list[str], kind: str) -> list[str]:
+    """Return the cell for each text of JSON. `kind` may be unknown."""
+    cells = ["" if text == "null" else text for text in texts] if "null" in texts else texts
     if kind != "json" and '"' in "".join(cells):
         decode = _DECODERS["text"].decode
         cells = [(decode(cell) if "\\" in cell else cell[1:-1]) if cell.startswith('"') else cell for cell in cells]
-    if not (spreadsheet and _MAY_NEED_MARK.search("\0".join(["", *cells]))):
+    return cells
+
+
+def marked_cells(cells: list[str], texts: list[str], kind: str, delimiter: str) -> list[str]:
+    """Return `marked` of the `cells_of` these texts."""
+    joined = "\0".join(["", *cells])
+    has_breaks = any(map(joined.__contains__, ";|\t\r\n'" + "," * (delimiter != ",")))
+    if not (_MAY_NEED_MARK.search(joined) or (has_breaks and _NEEDS_INNER_MARK[delimiter].search(joined))):
         return cells
     are_texts = [text.startswith('"') and kind != "decimal" for text in texts]
-    return [marked(cell, is_text=is_text) for cell, is_text in zip(cells, are_texts, strict=True)]
+    return [marked(cell, delimiter, is_text=is_text) for cell, is_text in zip(cells, are_texts, strict=True)]
 
 
 def is_formula(cell: str, *, is_text: bool) -> bool:
@@ -154,15 +169,24 @@ def is_formula(cell: str, *, is_text: bool) -> bool:
 
 
 def looks_marked(cell: str) -> bool:
-    """Return whether a cell starts with a mark. Any other apostrophe is text, as in 'tis."""
+    """Return whether a cell has a mark. Any other apostrophe is text, as in 'tis."""
+    return TEXT_MARK in cell and (_starts_marked(cell) or _INNER_MARKED.search(cell) is not None)
+
+
+def _starts_marked(cell: str) -> bool:
     return cell.startswith(TEXT_MARK) and (cell.startswith(TEXT_MARK, 1) or _FORMULA.match(cell, 1) is not None)
 
 
-def marked(cell: str, *, is_text: bool) -> str:
-    """Return a cell that a spreadsheet keeps as text. One that already looks marked gets a mark too, for `unmarked`."""
-    return TEXT_MARK + cell if is_formula(cell, is_text=is_text) or looks_marked(cell) else cell
+def marked(cell: str, delimiter: str, *, is_text: bool) -> str:
+    """Return a cell that a spreadsheet keeps as text, even if it splits the file at another delimiter than its own.
+
+    What already looks like a mark gets one too, for `unmarked`.
+    """
+    cell = _NEEDS_INNER_MARK[delimiter].sub(r"\g<0>" + INNER_MARK, cell)
+    return TEXT_MARK + cell if is_formula(cell, is_text=is_text) or _starts_marked(cell) else cell
 
 
 def unmarked(cell: str) -> str:
     """Undo `marked`."""
-    return cell[1:] if looks_marked(cell) else cell
+    cell = cell[1:] if _starts_marked(cell) else cell
+    return _INNER_MARKED.sub("", cell) if INNER_MARK in cell else cell

@@ -8,7 +8,7 @@ import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from tempfile import SpooledTemporaryFile
@@ -18,6 +18,14 @@ from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.descriptions import (
+    DESCRIPTION_BYTES_MAX,
+    SUFFIX,
+    ExportDescription,
+    description_path,
+    has_digest,
+    parse_description,
+)
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.reader import ColumnReader, ImportBatch, ImportReader, ReadOptions, format_of_name
@@ -26,6 +34,7 @@ from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
 lazy from shardkv.importing.arrow.objects import is_same_object, open_object
+lazy from shardkv.importing.exported_records import ExportedText
 lazy from shardkv.importing.records import RecordFile, RecordRules
 
 BATCH_ROWS = 4_000
@@ -90,6 +99,21 @@ class InputFile:
             if not may_change:
                 self._check_unchanged()
 
+    def description(self) -> ExportDescription | None:
+        """Return what `table export` has written beside a text file. It may have changed since."""
+        if self.modified_ns is None:
+            return None
+        with self._naming_errors(self.name + SUFFIX), suppress(FileNotFoundError):
+            if self.path.startswith(S3):
+                file = open_object(self.path + SUFFIX, reads_all=True)
+            elif os.path.exists(path := description_path(self.path)):
+                file = open(path, "rb")  # noqa: SIM115
+            else:
+                return None
+            with file:
+                return parse_description(file.read(DESCRIPTION_BYTES_MAX), self.name)
+        return None
+
     def _check_unchanged(self) -> None:
         if self.modified_ns is None:
             return
@@ -103,11 +127,11 @@ class InputFile:
             raise InvalidArgument(f"{self.name} has changed during the import.", hint=hint)
 
     @contextmanager
-    def _naming_errors(self) -> Iterator[None]:
+    def _naming_errors(self, name: str = "") -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise InvalidArgument(f"Cannot read {self.name}: {error.strerror or error}.") from None
+            raise InvalidArgument(f"Cannot read {name or self.name}: {error.strerror or error}.") from None
 
 
 class InputPart(ABC):
@@ -119,6 +143,8 @@ class InputPart(ABC):
     """What the numbers in `ImportBatch.lines` count."""
     has_exact_expiries: ClassVar[bool] = True
     """False: they follow the caller's clock, on which programs rely."""
+    description: ExportDescription | None = None
+    """In a table import: that of its file, if this is an unchanged export."""
 
     def __init__(self, name: str, size: int, identity: object, columns_above: FolderColumns | None = None) -> None:
         self.name = name
@@ -171,11 +197,19 @@ class TextPart(InputPart):
         self.file = file
         self._is_alone = is_alone
         self._offset = self._rows_before = 0
+        self._is_edited = False
         self._pipe: AbstractContextManager[BinaryIO] | None = None
         """A pipe that `column_names` has opened and rewound."""
         self.format = (format_of_name(file.name) or "").removesuffix("l").upper() or "text"
         if is_alone:
             self.label = self.unit
+
+    def find_description(self) -> None:
+        """Set `description`, if one was written for the present bytes of the file. Raises InvalidArgument."""
+        if (found := self.file.description()) is not None:
+            with self.file.open(reads_all=True) as stream:
+                self.description = found if found.bytes == self.size and has_digest(stream, found) else None
+            self._is_edited = self.description is None
 
     def resume_at(self, offset: int, digest: str, rows: int, rules: RowRules) -> bool:
         """Skip the `rows` before the `position` of an earlier batch. Returns False if their text has changed."""
@@ -186,12 +220,14 @@ class TextPart(InputPart):
         return is_same
 
     def whole(self) -> InputPart:
-        return TextPart(self.file, is_alone=self._is_alone)
+        part = TextPart(self.file, is_alone=self._is_alone)
+        part.description = self.description
+        return part
 
     def reader_of(self, stream: BinaryIO, rules: RowRules) -> ImportReader | RecordFile:
         if rules.table is not None:
             return rules.table.read(
-                stream, self.name, rules.options, self.file.columns, self.columns_above, rules.limits
+                stream, self.name, rules.options, self.file.columns, self.columns_above, rules.limits, self.description
             )
         return ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)
 
@@ -222,8 +258,15 @@ class TextPart(InputPart):
             return next(self.reader_of(stream, rules).batches(SAMPLE_ROWS, BATCH_BYTES)).key_samples
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
-        with self._pipe or self.file.open(may_change=self._is_alone, reads_all=True) as stream:
-            reader = self.reader_of(stream, rules)
+        if self._is_edited:
+            note(f"{self.name} has changed since its export, so {self.name}{SUFFIX} does not apply.")
+        table, export = rules.table, self.description
+        with self._pipe or self.file.open(may_change=self._is_alone and not export, reads_all=True) as stream:
+            reader: ImportReader | RecordFile | ExportedText
+            if table and export and table.takes_as_stored(export, rules.options, self.file.columns):
+                reader = ExportedText(stream, rules, self, export)
+            else:
+                reader = self.reader_of(stream, rules)
             if not (reader.lines.offset or reader.lines.ahead):
                 note(f"Warning: {self.name} is empty.")
             elif reader.detected:
@@ -231,7 +274,7 @@ class TextPart(InputPart):
             reader.lines.skip(self._offset)
             if isinstance(reader, ImportReader):
                 reader.rows_read = self._rows_before
-            elif reader.needs_all_columns() and self.file.modified_ns is not None:
+            elif isinstance(reader, RecordFile) and reader.needs_all_columns() and self.file.modified_ns is not None:
                 with self.file.open(may_change=self._is_alone, reads_all=True) as again:
                     reader.find_all_columns(again)
             try:

@@ -145,6 +145,9 @@ class FinishedParts(ProgressFile):
         if rules.table is not None:
             cells = {name: value for name, value in asdict(rules.table.cells).items() if value != ()}  # as in 0.9.0
             options |= {"table": rules.table.name} | cells | {"spreadsheet": False}
+            options |= {"quoted_empty": bool(cells["quoted_empty"])} | (
+                {"replace": True} if rules.table.replace else {}
+            )
         # A run that refused marks has stored none, so either way of reading them can continue it.
         headers = [json.dumps(options)]
         if rules.table is not None and (marks := rules.table.cells.spreadsheet) is not None:

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from dataclasses import field as dataclass_field
 from functools import lru_cache, partial
 from itertools import chain
 from types import NoneType
@@ -18,14 +19,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.blocks import BLOCK_BYTES
+from shardkv.importing.blocks import BLOCK_BYTES, decode_columns
 from shardkv.importing.cells import KINDS, TEXT_MARK, checked_json, json_of, looks_marked, loses_digits, plain_column
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.descriptions import EXACT_FIELDS, EXPIRY, OWN_COLUMNS, ExportDescription
 from shardkv.importing.json_objects import encode_objects
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import InputPart
-from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
-from shardkv.importing.rows import Columns, FolderColumns, folded, listed, quoted
+from shardkv.importing.reader import TEXT_OPTIONS, ColumnReader, ImportBatch, ReadOptions
+from shardkv.importing.rows import Columns, FolderColumns, expiry_of, folded, listed, quoted
 from shardkv.importing.table import DelimitedFile, text_of_cell
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.tables.columns import id_column_in
@@ -96,11 +98,26 @@ class CellOptions:
 
     types: Mapping[str, str]
     decimal_comma: bool
-    quoted_empty: bool
+    quoted_empty: bool | None
+    """Whether "" is an empty text in a field that can be null. None: the quotes of the header decide."""
     spreadsheet: bool | None
     """Whether to remove marks. None refuses them."""
     null: tuple[str, ...] = ()
     base64: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class TableBatch(ImportBatch):
+    """Records, and what they leave of those that are stored under their keys."""
+
+    is_whole: bool = True
+    """False: a stored record keeps the fields that a row lacks."""
+    columns: frozenset[str] = frozenset()
+    """The fields that it does not keep even then, since the row has an empty cell for them."""
+    lacked: tuple[str, ...] = ()
+    """The required fields that some rows leave to the stored record."""
+    has_expiry: list[bool] = dataclass_field(default_factory=list)
+    """False: a stored record keeps its own."""
 
 
 class RecordRules(msgspec.Struct, frozen=True):
@@ -109,6 +126,9 @@ class RecordRules(msgspec.Struct, frozen=True):
     name: str
     definition: TableDefinition
     cells: CellOptions
+    replace: bool = False
+    allow_loss: bool = False
+    ignore_migrations: bool = False
 
     def table(self) -> UntypedTable:
         return UntypedTable(self.name, self.definition)
@@ -121,8 +141,21 @@ class RecordRules(msgspec.Struct, frozen=True):
         added: FolderColumns,
         above: FolderColumns | None = None,
         limits: Limits = DEFAULT_LIMITS,
+        description: ExportDescription | None = None,
     ) -> RecordFile:
-        return RecordFile(file, name, self, options, added, above or {}, limits)
+        return RecordFile(file, name, self, options, added, above or {}, limits, description)
+
+    def takes_as_stored(self, description: ExportDescription, options: ReadOptions, added: FolderColumns) -> bool:
+        """Return whether exported_records.py can read an export: neither an option nor the table's type differs."""
+        cells = self.cells
+        chosen = options.columns, options.ignore, added, cells.types, cells.decimal_comma, cells.null, cells.base64
+        return (
+            description.has_type_of(self.definition)
+            and not any((*chosen, *(getattr(options, name) for name in TEXT_OPTIONS)))
+            and options.format in (None, description.format)
+            and cells.spreadsheet in (None, description.marked)
+            and cells.quoted_empty in (None, description.format in ("csv", "tsv"))
+        )
 
     def fields_named(self, columns: FolderColumns) -> FolderColumns:
         """Return those columns of folders that are fields of the table."""
@@ -136,18 +169,22 @@ class RecordRules(msgspec.Struct, frozen=True):
     def unknown(self, columns: Iterable[str]) -> list[str]:
         """Return the columns that are no fields of the table. Without a history, any may be one."""
         fields = known_fields(self.definition, self.cells.types)
-        return [column for column in columns if self.definition.history.types and not _field_named(column, fields)]
+        others = [column for column in columns if column not in OWN_COLUMNS] if self.definition.history.types else []
+        return [column for column in others if not _field_named(column, fields)]
 
 
-class _RecordBuilder(ABC):
+class RecordBuilder(ABC):
     """Turns the cells of a row into a record. Raises BadRow.
 
     `above`: the columns in the folders above the input. They supply only fields for which it has no column.
+    `description`: that of the input, if it is an unchanged export.
     """
 
     _unit = "line"
 
-    def __init__(self, rules: RecordRules, options: ReadOptions, above: FolderColumns) -> None:
+    def __init__(
+        self, rules: RecordRules, options: ReadOptions, above: FolderColumns, description: ExportDescription | None
+    ) -> None:
         table = rules.table()
         cells = rules.cells
         history = table.definition.history
@@ -166,8 +203,13 @@ class _RecordBuilder(ABC):
             if forms and field not in cells.types and (self._fields[field].kind == "json" or not fits("?", forms))
         }
         """The forms that values must be compared with: those of nested fields, and of texts that hold base64."""
-        self._warnings: dict[str, str] = {}
-        """The first of each field."""
+        self._allows_loss = rules.allow_loss
+        self._is_export = description is not None
+        self._is_whole = rules.replace or (self._is_export and not options.columns and not options.ignore)
+        self._has_header = True
+        """Whether each row speaks for all columns. A record of JSON has only its own."""
+        self._lacked: dict[str, None] = {}
+        self._own_columns = [name for name in OWN_COLUMNS if self._is_export or name not in self._fields]
         indexed = [field for index in table.definition.maintained().values() for field in index.fields]
         self._unchecked = [
             field for field in indexed if field.path or field.name not in history.fields or field.name in cells.types
@@ -178,8 +220,9 @@ class _RecordBuilder(ABC):
         self._chosen = {*map(folded, options.columns)}
         self._field_names: dict[str, str | None] = {}
         """By column. None: it is ignored."""
+        self._quoted_empty = cells.quoted_empty
         self._empty_lines: dict[bool, int] = {}
-        """The first line with an empty cell, by whether that is quoted."""
+        """The first line with an empty cell, by whether that is quoted. Only the quotes that can matter count."""
         self._choice = rules.choice(options.columns, (), above)
         above = rules.fields_named(above)
         by_field = {*chain(*self._choice.by_field([*above]).values())}
@@ -195,7 +238,7 @@ class _RecordBuilder(ABC):
         """Return an error for the current line or row."""
 
     def notes(self) -> list[str]:
-        return [*self._folder_notes.values(), *self._warnings.values()]
+        return [*self._folder_notes.values()]
 
     def expect(self, columns: Sequence[str]) -> None:
         """Take note of columns that the input has, before their cells are converted."""
@@ -206,13 +249,79 @@ class _RecordBuilder(ABC):
                 if not own.isdisjoint((name, *self._fields[name].aliases)):
                     del self._from_folders[name]
 
-    def _add(self, batch: ImportBatch, documents: list[bytes], numbers: Sequence[int]) -> None:
+    def _new_batch(self) -> TableBatch:
+        return TableBatch(is_whole=self._is_whole)
+
+    def _add(
+        self, batch: TableBatch, documents: list[bytes], numbers: Sequence[int], expiries: Sequence[int | None]
+    ) -> None:
+        """`expiries`: None for a row without that column."""
         ids = None if self._unchecked else id_column_in(self._schema, documents)
         ids = ids or list(map(self._checked_id, documents, numbers, strict=True))
         batch.keys += map(self._schema.keys.prefix.__add__, ids)
         batch.values += documents
         batch.lines += numbers
         batch.size += sum(map(len, documents))
+        batch.expiries += [expiry or 0 for expiry in expiries]
+        batch.has_expiry += [expiry is not None for expiry in expiries]
+        batch.columns = self._columns()
+        batch.lacked = tuple(self._lacked)
+
+    def _columns(self) -> frozenset[str]:
+        """Return the fields that every row has a cell for."""
+        return frozenset(filter(None, self._field_names.values()) if self._has_header else ())
+
+    def _take_own(self, columns: dict[str, Any], name: str) -> Any:
+        """Remove one of the OWN_COLUMNS, and return it unless an option leaves it out. Chosen fields stay exact."""
+        taken = columns.pop(name, None) if name in self._own_columns else None
+        is_chosen = name == EXACT_FIELDS or not self._chosen or name in self._chosen
+        return taken if is_chosen and name not in self._ignored else None
+
+    def _expiries(self, columns: dict[str, list[Any]], count: int) -> list[int | None]:
+        """Take them out of the columns. Raises ValueError."""
+        cells = self._take_own(columns, EXPIRY) or [None] * count
+        return [None if cell is None else self._expiry_in(cell) for cell in cells]
+
+    def _expiry_in(self, cell: str | msgspec.Raw) -> int:
+        text = cell if isinstance(cell, str) else bytes(cell).decode()
+        return 0 if text in ("null", *self._cells.null) else expiry_of(text.removesuffix(".0"))  # as pandas writes it
+
+    def _add_row(self, batch: TableBatch, columns: Columns, in_quotes: Collection[str] = ()) -> None:
+        cell = self._take_own(columns, EXPIRY)
+        try:
+            expiry = None if cell is None else self._expiry_in(cell)
+        except ValueError:
+            raise self._bad(f"its {EXPIRY} is not a number of milliseconds since 1970") from None
+        if patch := self._take_own(columns, EXACT_FIELDS):
+            self._make_exact(columns, patch)
+        self._add(batch, [self._document(columns, in_quotes)], [self._number], [expiry])
+
+    def _make_exact(self, columns: Columns, patch: str | msgspec.Raw) -> None:
+        """In an edited file, an exact value may be outdated. That a field is missing holds while its cell is empty."""
+        null = msgspec.Raw(NULL)
+        hint = f"If the other columns are right, pass --ignore {EXACT_FIELDS}."
+        try:
+            text = text_of_cell(patch, self._bad, spreadsheet=self._spreadsheet) if isinstance(patch, str) else patch
+            fields = {} if text == null else decode_columns(text)
+        except msgspec.DecodeError, RecursionError:
+            raise self._bad(f"its {EXACT_FIELDS} is not a JSON object", hint) from None
+        for name, value in fields.items():
+            if value == null and name in columns:
+                columns[name] = None if columns[name] in ("", null) else columns[name]
+            elif self._is_export:
+                columns[name] = value
+            elif value != null:
+                why = f"its {EXACT_FIELDS} has a value for the field {name}, but the file is not an unchanged export"
+                raise self._bad(why, hint)
+
+    def _require(self, given: Collection[str]) -> None:
+        """Raise BadRow if a row lacks a required field, unless the stored record can supply it."""
+        for name, field in self._fields.items():
+            if field.required and name not in given and not any(map(given.__contains__, field.aliases)):
+                if self._is_whole or name in self._schema.key_names or name in self._columns():
+                    hint = "Give it a value. The table's record type has no default for it."
+                    raise self._bad(f"it has no value for the field {name}", hint)
+                self._lacked[name] = None
 
     def _checked_id(self, data: bytes, number: int) -> bytes:
         """Also check that the indexes can hold the record. The put does too, but cannot name the line."""
@@ -227,6 +336,7 @@ class _RecordBuilder(ABC):
         return record_id
 
     def _document(self, columns: Columns, in_quotes: Collection[str] = ()) -> bytes:
+        """A cell that is None is missing."""
         document = {}
         is_expected = False
         for column, cell in columns.items():
@@ -238,39 +348,47 @@ class _RecordBuilder(ABC):
                     is_expected = True
                 self._field_names[column] = self._field_for(column, is_text=isinstance(cell, str))
             name = self._field_names[column]
+            if name is None or cell is None:
+                continue
             if name in document:
                 raise self._bad(f"two columns stand for the field {name}", "Pass --ignore for one of them.")
-            if name is None:
-                continue
-            if cell == "":
-                self._empty_lines.setdefault(column in in_quotes, self._number)
+            if cell == "" and self._quoted_empty is None:
+                self._note_empty(name, is_quoted=column in in_quotes)
             if (value := self._value(name, cell, is_quoted=column in in_quotes)) is not None:
                 document[name] = value
         document |= self._folder_values()
-        for name, field in self._fields.items():
-            if field.required and document.keys().isdisjoint((name, *field.aliases)):
-                hint = "Give it a value. The table's record type has no default for it."
-                raise self._bad(f"it has no value for the field {name}", hint)
+        self._require(document)
         return msgspec.json.encode(document)
+
+    def _is_nullable_text(self, name: str | None) -> bool:
+        return name in self._fields and self._fields[name].kind == "text" and self._fields[name].nullable
+
+    def _note_empty(self, name: str, *, is_quoted: bool) -> None:
+        if not is_quoted or self._is_nullable_text(name):
+            self._empty_lines.setdefault(is_quoted, self._number)
+        if len(self._empty_lines) > 1:
+            raise self._bad(
+                f'line {self._empty_lines[True]} has a quoted empty cell, "", and line {self._empty_lines[False]} a '
+                "bare one",
+                'If "" is an empty text, import the whole file again with --quoted-empty. If it is null, pass '
+                "--no-quoted-empty.",
+            )
 
     def _documents(self, columns: dict[str, list[Any]], count: int) -> list[bytes]:
         """Do what `_document` does for each row, column by column. A cell that is None is missing.
 
         Returns nothing, without any effect, unless `_document` has seen these columns and the rows are all ordinary.
         """
-        warnings = self._warnings.copy()
         with suppress(KeyError, BadRow):
             named = [
                 (name, cells) for column, cells in columns.items() if (name := self._field_names[column]) is not None
             ]
             fields = {name: self._column(name, cells) for name, cells in named}
-            is_ordinary = len(fields) == len(named) and self._warnings == warnings  # a warning needs its line
+            is_ordinary = len(fields) == len(named)
             fields |= {name: [value] * count for name, value in self._folder_values().items()}
-            complete = {name for name, values in fields.items() if UNSET not in values}
-            required = ((name, *field.aliases) for name, field in self._fields.items() if field.required)
-            if is_ordinary and not any(map(complete.isdisjoint, required)):
+            self._require({name for name, values in fields.items() if UNSET not in values})
+            if is_ordinary:
                 return encode_objects(fields, count)
-        self._warnings = warnings
         return []
 
     def _column(self, name: str, cells: list[Any]) -> list[Any]:
@@ -313,11 +431,6 @@ class _RecordBuilder(ABC):
         try:
             value = self._value(name, text, is_quoted=False)
         except BadRow as error:
-            if not self._fields[name].required:
-                self._folder_notes[name] = (
-                    f"Warning: the folder {folder} has no valid value for the field {name}, which gets its default."
-                )
-                return None
             error.hint = f"That value is from the folder {folder}. Rename it, or pass --ignore {quoted(column)}."
             raise
         self._folder_notes[name] = f"Rows without the field {name} get it from the folder {folder}."
@@ -360,6 +473,16 @@ class _RecordBuilder(ABC):
                 return msgspec.Raw(NULL) if field.nullable else None
         except ValueError as error:
             raise self._wrong_value(name, cell, str(error)) from None
+        self._check_known(name, cell, data)
+        may_round = field.kind == "datetime" and not self._allows_loss
+        if may_round and loses_digits(cell if isinstance(cell, str) else bytes(cell).decode()):
+            hint = "To keep all digits, use an integer field of nanoseconds. To round it, pass --allow-loss."
+            raise self._wrong_value(name, cell, "a time in whole microseconds", hint)
+        return data
+
+    def _check_known(self, name: str, cell: str | msgspec.Raw, data: msgspec.Raw) -> None:
+        """Raise BadRow for a value that no known record type can read."""
+        field, choices = self._fields.get(name, KnownField(0)), self._choices.get(name)
         if choices and msgspec.json.decode(data) not in (*choices, None):
             hint = f"Correct the line. If your program has a new value, pass --type {_type_option(name, field)}."
             if isinstance(cell, str) and cell.lstrip(" ") in choices:
@@ -368,16 +491,6 @@ class _RecordBuilder(ABC):
         if name in self._forms and not self._is_readable(name, data):
             hint = f"Correct the line. If your program has a new type, pass --type {_type_option(name, field)}."
             raise self._wrong_value(name, cell, "a value that a known record type can read", hint)
-        if field.kind == "datetime" and name not in self._warnings:
-            self._note_rounding(name, cell if isinstance(cell, str) else bytes(cell).decode())
-        return data
-
-    def _note_rounding(self, name: str, text: str) -> None:
-        if loses_digits(text):
-            self._warnings[name] = (
-                f"Warning: {self._unit} {self._number} gives the field {name} the value {' '.join(text[:60].split())}, "
-                "which programs read in microseconds. To keep all digits, use an integer field of nanoseconds."
-            )
 
     def _is_readable(self, name: str, data: msgspec.Raw) -> bool:
         try:
@@ -392,7 +505,7 @@ class _RecordBuilder(ABC):
             return False
         if cell or (choices and "" not in choices):
             return bool(cell)
-        return not field.nullable or (is_quoted and self._cells.quoted_empty)
+        return not field.nullable or (is_quoted and bool(self._quoted_empty))
 
     def _wrong_value(
         self, name: str, cell: str | msgspec.Raw, expected: str, hint: str = "Correct the line."
@@ -405,7 +518,7 @@ class _RecordBuilder(ABC):
         return self._bad(f"the field {name} is {shown}, but must be {expected}", hint)
 
 
-class RecordFile(_RecordBuilder):
+class RecordFile(RecordBuilder):
     """The records in a CSV, TSV or JSON file. `added`: more cells for each. Raises InvalidArgument for options."""
 
     def __init__(
@@ -417,9 +530,11 @@ class RecordFile(_RecordBuilder):
         added: FolderColumns,
         above: FolderColumns,
         limits: Limits,
+        description: ExportDescription | None,
     ) -> None:
-        super().__init__(rules, options, above)
+        super().__init__(rules, options, above, description)
         cells = rules.cells
+        spreadsheet = description.marked if description and cells.spreadsheet is None else cells.spreadsheet
         own = [each for each in self._schema.key_names if folded(each) not in map(folded, added)]
         likely = [each for each in own if folded(each) in map(folded, self._from_folders)]
         needed = [each for each in own if each not in likely]
@@ -431,7 +546,7 @@ class RecordFile(_RecordBuilder):
             whole=True,
             hint=NO_KEY_HINT,
             likely=likely,
-            spreadsheet=cells.spreadsheet,
+            spreadsheet=spreadsheet,
             limits=limits,
         )
         self.reader = self._open(file)
@@ -439,9 +554,14 @@ class RecordFile(_RecordBuilder):
         self.detected = self.reader.detected
         self._added = {column: text or "" for column, text in added.items()}
         self._delimited = self.reader.records if isinstance(self.reader.records, DelimitedFile) else None
+        self._has_header = self._delimited is not None
         if self._delimited is not None:
-            self._spreadsheet = cells.spreadsheet
-        elif cells.quoted_empty or cells.spreadsheet or cells.null:
+            self._spreadsheet = spreadsheet
+            names = self._delimited.names
+            # A program that leaves names without quotes has a reason to write them around nothing.
+            if cells.quoted_empty is None and (description or not self._delimited.quoted_columns(names)):
+                self._quoted_empty = True
+        elif cells.quoted_empty is not None or cells.spreadsheet or cells.null:
             raise InvalidArgument(
                 f"{name} holds JSON.", hint="Omit --null, --quoted-empty and --spreadsheet: they are for CSV."
             )
@@ -471,28 +591,20 @@ class RecordFile(_RecordBuilder):
         if self._field_names:
             with suppress(ValueError):  # rows may spell a name differently
                 self._choice.kept(tuple(self._field_names))
-        notes = [*self.reader.notes(), *super().notes(), *self._choice.warnings()]
-        if len(self._empty_lines) < 2 or self._cells.quoted_empty:
-            return notes
-        return [
-            *notes,
-            f'Warning: line {self._empty_lines[True]} has a quoted empty cell, "", and line {self._empty_lines[False]} '
-            "a bare one. Both were read alike. If the first is an empty text and the second is null, as PostgreSQL "
-            "writes them, import the file again with --quoted-empty.",
-        ]
+        return [*self.reader.notes(), *super().notes(), *self._choice.warnings()]
 
     def batches(self, rows_max: int, bytes_min: int) -> Iterator[ImportBatch]:
         """Like `ImportReader.batches`. It reads one record with all checks, and the like ones after it as a block."""
         lines = self.lines
         rows_max = min(rows_max, LOAD_RECORDS)
-        batch = ImportBatch()
+        batch = self._new_batch()
         single_until = 0
         for columns, _ in self.reader.records:
             self._number = lines.number
             gaps = [text for text in ("", *self._cells.null) if text in columns.values()]
             in_quotes = self._delimited.quoted_columns(gaps) if self._delimited and gaps else ()
             known = self._firsts()
-            self._add(batch, [self._document(self._added | columns, in_quotes)], [lines.number])
+            self._add_row(batch, self._added | columns, in_quotes)
             if self._firsts() != known:  # this record may be what has stopped the block
                 single_until = 0
             may_have_block = lines.offset >= single_until and len(batch.keys) < rows_max
@@ -500,31 +612,32 @@ class RecordFile(_RecordBuilder):
                 single_until = lines.offset + min(len(lines.ahead), BLOCK_BYTES)
             if len(batch.keys) == rows_max or batch.size >= bytes_min:
                 yield batch
-                batch = ImportBatch()
+                batch = self._new_batch()
         batch.last = True
         yield batch
 
     def _firsts(self) -> int:
         """Count what only a single record can introduce."""
-        return len(self._field_names) + len(self._empty_lines) + len(self._warnings)
+        return len(self._field_names) + len(self._empty_lines)
 
-    def _add_block(self, batch: ImportBatch, records_max: int) -> bool:
+    def _add_block(self, batch: TableBatch, records_max: int) -> bool:
         """Returns False, without any effect, if the next records must be read one at a time."""
         try:
             block = self.reader.parse_block(records_max)
             if not block:
                 return True
-            own = block.exact_columns()
+            own = dict(block.exact_columns())
+            expiries = self._expiries(own, len(block))
         except ValueError:
             return False
-        if any(None in own.get(column, ()) for column in self._added):
+        if any(self._take_own(own, EXACT_FIELDS) or ()) or any(None in own.get(column, ()) for column in self._added):
             return False
         columns = {column: [text] * len(block) for column, text in self._added.items()} | own
         if "" in columns or self._quotes_may_matter(columns, block.ends[-1]):
             return False
         if documents := self._documents(columns, len(block)):
             self.lines.take(block.ends[-1])
-            self._add(batch, documents, block.lines)
+            self._add(batch, documents, block.lines, expiries)
         return bool(documents)
 
     def _quotes_may_matter(self, columns: dict[str, list[Any]], size: int) -> bool:
@@ -533,22 +646,28 @@ class RecordFile(_RecordBuilder):
             return False
         if any(self.lines.ahead.find(f'"{text}"'.encode(), 0, size) >= 0 for text in self._cells.null):
             return True
-        if not any("" in cells for column, cells in columns.items() if self._field_names.get(column) is not None):
+        with_gaps = [
+            name for column, cells in columns.items() if (name := self._field_names.get(column)) and "" in cells
+        ]
+        if not with_gaps or self._quoted_empty is False:
             return False
         found = self._delimited.empty_cells(size)
-        return not found <= self._empty_lines.keys() or (True in found and self._cells.quoted_empty)
+        if not any(map(self._is_nullable_text, with_gaps)):
+            found -= {True}
+        return True in found if self._quoted_empty else not found <= self._empty_lines.keys()
 
 
-class TypedRecords(_RecordBuilder):
+class TypedRecords(RecordBuilder):
     """The records in the columns of Parquet or Arrow. `as_json`: the columns whose strings are JSON."""
 
     _unit = "row"
 
     def __init__(self, rules: RecordRules, options: ReadOptions, part: InputPart, as_json: set[str]) -> None:
-        super().__init__(rules, options, part.columns_above)
+        super().__init__(rules, options, part.columns_above, part.description)
         self._part = part
         self._as_json = as_json
-        if rules.cells.quoted_empty or rules.cells.spreadsheet or rules.cells.decimal_comma or rules.cells.null:
+        cells = rules.cells
+        if cells.quoted_empty is not None or cells.spreadsheet or cells.decimal_comma or cells.null:
             hint = "Omit --decimal-comma, --null, --quoted-empty and --spreadsheet: they are for CSV."
             raise InvalidArgument(f"{part.name} has typed columns.", hint=hint)
 
@@ -563,22 +682,25 @@ class TypedRecords(_RecordBuilder):
         kind = self._fields[name].kind
         return kind, self._known_forms.get(name, (JsonForm(kind),))
 
-    def batch(self, columns: dict[str, list[Any]], numbers: range) -> ImportBatch:
+    def batch(self, columns: dict[str, list[Any]], numbers: range) -> TableBatch:
         self._number = numbers.start
         cells = {column: self._cells_of(column, values) for column, values in columns.items()}
-        cells = {column: own for column, own in cells.items() if own.count(None) < len(own)}
-        batch = ImportBatch()
-        if "" not in cells and (documents := self._documents(cells, len(numbers))):
-            self._add(batch, documents, numbers)
-            return batch
-        for at, number in enumerate(numbers):
-            self._number = number
-            row = {column: own[at] for column, own in cells.items() if own[at] is not None}
-            self._add(batch, [self._document(row)], [number])
+        batch = self._new_batch()
+        with suppress(ValueError):  # the row of a bad expiry is found below
+            fields = dict(cells)
+            expiries = self._expiries(fields, len(numbers))
+            is_ordinary = not any(self._take_own(fields, EXACT_FIELDS) or ()) and "" not in fields
+            if is_ordinary and (documents := self._documents(fields, len(numbers))):
+                self._add(batch, documents, numbers, expiries)
+                return batch
+        for at, self._number in enumerate(numbers):
+            self._add_row(batch, {column: own[at] for column, own in cells.items()})
         return batch
 
     def _cells_of(self, column: str, values: list[Any]) -> list[str | msgspec.Raw | None]:
         """Return a text where the field's kind decides the JSON, as for 7.0 or a time. None takes the default."""
+        if column in self._own_columns:
+            return ["" if each is None else str(each) for each in values]
         field = self._fields.get(self._field_for(column, is_text=False) or "")
         null = msgspec.Raw(NULL) if field is None or field.nullable else None
         as_text = field is not None and field.kind != "text" and (field.kind != "json" or column in self._as_json)

@@ -22,12 +22,13 @@ from shardkv.importing.progress_files import RESUME_HINT, FinishedParts, Progres
 from shardkv.importing.reader import ImportBatch, ReadOptions
 from shardkv.importing.repeated_keys import KeyLog
 from shardkv.importing.sources import ImportInput, open_source
-from shardkv.importing.storing import RecordLoader, check_site, has_lost_site, store_columns, with_progress
+from shardkv.importing.storing import check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.limits import are_provisional
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.locating import client_at
 lazy from shardkv.client.core.locator import Locator
+lazy from shardkv.importing.record_loader import RecordLoader, adopt_migrations
 
 
 class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +96,8 @@ def store_input(
     while_checking: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> ImportResult:
     """Store the parts in the keyspace of `db`, or in the table of `rules`."""
+    if rules.table is not None and not rules.table.ignore_migrations:
+        Patience(meter.note).call(partial(adopt_migrations, db, rules.table, found.parts, meter.note))
     begun = record.start_owners(db.keyspace, resume=resume)
     ahead = set() if rules.table else look_ahead(db, found, rules, begun, meter)
     parts = record.start(found, rules, db.keyspace, resume=resume)
@@ -172,7 +175,7 @@ class _PartWriter:
         if are_provisional(db._limits):
             Patience(warn).call(db.ping)
         table = self.rules.table
-        store = RecordLoader(db, table.table(), warn).store if table else partial(self._put, db, part, warn)
+        store = RecordLoader(db, table, part, warn).store if table else partial(self._put, db, part, warn)
         log = self.new_log(part)
         expired, started_at = 0, time.monotonic()
         for batch in batches:

@@ -23,6 +23,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.importing.binary_columns import agree_on_binary_columns
 from shardkv.importing.column_check import check_columns
 from shardkv.importing.decoding import ARROW
+from shardkv.importing.descriptions import SUFFIX
 from shardkv.importing.key_notations import KeyNotations, Notations, add_notations
 from shardkv.importing.lake_tables import refuse_tables_below, tables_above
 from shardkv.importing.lines import BadRow, Lines
@@ -124,7 +125,7 @@ def open_lone_text(place: str, rules: RowRules, meter: ImportMeter, *, resume: b
     [file] = _files_of(place, ReadOptions(), meter, _FolderMarks())
     if resume and file.modified_ns is None:
         raise InvalidArgument(f"Cannot resume from {file.name}.", hint="Import a regular file, or omit --resume.")
-    part = TextPart(file, is_alone=True)
+    part = _text_part(file, rules, is_alone=True)
     check_columns([part], rules, None)
     agree_on_binary_columns([part], rules)
     return ImportInput([part], None, file.modified_ns is not None, is_in_table=_check_tables([place], rules.options))
@@ -239,6 +240,8 @@ def _some(names: list[str]) -> str:
 
 
 def _parts_unless_document(rules: RowRules, file: InputFile) -> list[InputPart] | None:
+    if file.name.endswith(SUFFIX):  # also as an argument, since a shell expands `*` to it
+        return None
     form = None
     if file.modified_ns is not None:
         with file.open(may_change=True) as stream:
@@ -253,7 +256,14 @@ def _parts_unless_document(rules: RowRules, file: InputFile) -> list[InputPart] 
         found = "damaged, or of another format" if b"\0" in start else "text"
         hint = "Omit --format. To skip files in a folder, pass --include or --exclude."
         raise InvalidArgument(f"{file.name} is {found}, but --format is {rules.options.format}.", hint=hint)
-    return [TextPart(file)]
+    return [_text_part(file, rules)]
+
+
+def _text_part(file: InputFile, rules: RowRules, *, is_alone: bool = False) -> TextPart:
+    part = TextPart(file, is_alone=is_alone)
+    if rules.table is not None:
+        part.find_description()
+    return part
 
 
 def _is_document(file: InputFile, rules: RowRules) -> bool:

@@ -13,18 +13,12 @@ from shardkv.errors import (
     ReadOnly,
     RouterUnavailable,
     ShardKVError,
-    UniqueViolation,
     from_wire,
 )
-from shardkv.importing.parts import BATCH_ROWS
 from shardkv.importing.patience import Patience
 from shardkv.importing.progress_files import RESUME_HINT
-from shardkv.importing.reader import ImportBatch
-from shardkv.importing.tasks import Note
 from shardkv.wire.frames import EXPIRES_AT
 lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.tables.reports import TableProgress
-lazy from shardkv.tables.untyped import UntypedTable
 
 RETRY_S = 30.0
 """How long to retry a failed batch. A crashed node restarts well within this time."""
@@ -61,36 +55,6 @@ def store_columns(
             return is_live
         except ShardKVError as error:
             patience.pause_or_raise(error)
-
-
-class RecordLoader:
-    """Puts the batches of one part into a table, with their index entries."""
-
-    def __init__(self, db: Client[Any], table: UntypedTable, warn: Note) -> None:
-        self._table = table
-        self._load = db.table(table).load
-        self._patience = Patience(warn, RETRY_S)
-        self._step = BATCH_ROWS
-        """The records that fit into a transaction. Each call of `load` would find that out again, by failing."""
-
-    def store(self, batch: ImportBatch) -> list[bool]:
-        """Like `store_columns`. An error gets the number of its records that are stored as `loaded`."""
-        done = 0
-        while done < len(batch.keys):
-            some = slice(done, done + self._step)
-            steps: list[TableProgress] = []
-            try:
-                records = self._table.with_known_keys(batch.keys[some], batch.values[some])
-                done += self._load(records, progress=steps.append)
-                self._patience.reset()
-            except ShardKVError as error:
-                done += error.detail.get("loaded", 0)
-                error.detail["loaded"] = done
-                if isinstance(error, UniqueViolation):
-                    error.hint = "Change one of them, in the file or in the table."
-                self._patience.pause_or_raise(error)
-            self._step = steps[0].done if len(steps) > 1 else min(BATCH_ROWS, self._step + self._step // 16 + 1)
-        return [True] * done
 
 
 def check_site(db: Client[Any], since: float) -> None:

@@ -15,7 +15,7 @@ import msgspec
 
 from shardkv.base.units import counted
 from shardkv.importing.blocks import BLOCK_BYTES, CellBlock, RecordBlock, line_places
-from shardkv.importing.cells import looks_marked
+from shardkv.importing.cells import looks_marked, unmarked
 from shardkv.importing.header import SEP, HeaderPlace, distinct_names
 from shardkv.importing.lines import BOM, BadRow, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, folded, listed, quoted
@@ -43,8 +43,8 @@ def text_of_cell(cell: str, bad: Callable[[str, str], BadRow], *, spreadsheet: b
     if spreadsheet is False or not looks_marked(cell):
         return cell
     if spreadsheet is None:
-        raise bad(f"the cell {quoted(cell)} starts with an apostrophe that may be a mark for spreadsheets", MARK_HINT)
-    return cell[1:]
+        raise bad(f"the cell {quoted(cell)} has an apostrophe that may be a mark for spreadsheets", MARK_HINT)
+    return unmarked(cell)
 
 
 def _has_spaces(cells: list[str]) -> bool:

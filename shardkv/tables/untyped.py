@@ -3,12 +3,14 @@
 A record is the bytes of its JSON object. A put replaces all fields, and runs none of the application's validators.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any, cast
 from uuid import UUID
+
+import msgspec
 
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.tables.definition import (
@@ -27,6 +29,8 @@ from shardkv.tables.shapes import JsonShape
 from shardkv.tables.table import Table
 
 _TYPE_OF_KIND = {"text": str, "bool": bool, "number": Decimal, "datetime": datetime, "date": date, "uuid": UUID}
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_encode_key_fields = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class UntypedTable(Table[bytes]):
@@ -38,13 +42,13 @@ class UntypedTable(Table[bytes]):
         self.definition = definition
         self._schema = _UntypedSchema(name, definition)
 
-    def with_known_keys(self, keys: list[bytes], records: list[bytes]) -> Iterator[bytes]:
-        """Yield the records, and spare `load` from parsing each for its key again."""
-        schema = cast(_UntypedSchema, self._schema)
-        start = len(schema.keys.prefix)
-        for key, record in zip(keys, records, strict=True):
-            schema._last_id = record, key[start:]
-            yield record
+    def with_key_fields(self, key: bytes, data: bytes) -> bytes:
+        """Return a stored record with all fields of its key: a struct may omit a default. Raises InvalidRecord."""
+        schema = self._schema
+        fields = _decode_fields(schema.decode(data, key.removeprefix(schema.keys.prefix)))
+        if fields.keys() >= {*schema.key_names}:
+            return data
+        return _encode_key_fields(dict(zip(schema.key_names, schema.decode_key(key), strict=True)) | fields)
 
 
 class _JsonCodec:
@@ -84,22 +88,16 @@ class _UntypedSchema(TableSchema[bytes]):
         self.removed = frozenset()
         self.drop_unknown = True
         self._id_pattern = id_pattern(definition)
-        self._last_id: tuple[bytes | None, bytes] = None, b""
 
     def reading_mark(self, name: str, stored: IndexDefinition) -> None:
         return None
 
     def id_of(self, record: bytes) -> bytes:
-        last_record, last_id = self._last_id
-        if record is last_record:  # an import asks first, to name the line of a bad key
-            return last_id
         document = parse_document(record)
         parts = [field.parts_in(document)[0] for field in self.declared.key]
         if NONE in parts:
             raise InvalidArgument(f"The key field {self.key_names[parts.index(NONE)]} is missing or null.")
-        record_id = join_parts(parts, tag=self.declared.tag)
-        self._last_id = record, record_id
-        return record_id
+        return join_parts(parts, tag=self.declared.tag)
 
     def has_id(self, record: bytes, record_id: bytes) -> bool:
         is_complete = parse_document(record).keys() >= {*self.key_names}  # a struct may omit a key field's default

@@ -5,6 +5,7 @@
     watch, queues, job_texts        `watch` and `queue`
     tables                          `table`
     export, importing               `export` and `import`
+    export_names                    the format and compression that the name of an export promises
     workers                         the processes of --jobs, and --dask
     export_parquet, outages         `export --format parquet`; how exports wait for the cluster
     lock, lock_guard, process_tree  `lock`, and the process that ends its command before the lock expires

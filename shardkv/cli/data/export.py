@@ -4,17 +4,14 @@ Invariants: a regular file changes only once the export is complete, and only it
 export does not replace a file that is not empty. Pipes and devices are written directly.
 """
 
-import gzip
-import io
 import os
 import shutil
 import stat
 import sys
 import tempfile
 import time
-import zlib
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
@@ -24,9 +21,11 @@ from shardkv.base.data_directory import open_private, sync_directory
 from shardkv.base.extras import require_extras
 from shardkv.base.system import sync_file
 from shardkv.base.units import counted
+from shardkv.cli.data.export_names import choose_format, compressed, has_content
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
-from shardkv.cli.data.outages import RowsWithTtls, despite_overload, patient_pages
+from shardkv.cli.data.outages import despite_overload, patient_pages
 from shardkv.cli.data.workers import worker_options
+from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
@@ -44,11 +43,8 @@ from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
 lazy from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
 lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.snapshot import Snapshot
 
-OTHER_FORMATS = {
-    *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
-    *(".db", ".sqlite", ".rdb", ".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4"),
-}
 DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 """Names of files that the shell has opened. Replacing such a file would undo a `>>`."""
 
@@ -56,7 +52,7 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 @click.command()
 @click.option("--prefix", type=KEY, help="Only keys that begin with this.")
 @snapshot_option
-@click.option("--format", "form", type=click.Choice(["jsonl", "parquet"]), help="File format.  [default: jsonl]")
+@click.option("--format", "form", type=click.Choice(["jsonl", "parquet"]), help="File format.  [default: by FILE]")
 @worker_options
 @click.option("--resume", is_flag=True, help="Parquet: continue an interrupted export.")
 @key_options
@@ -67,6 +63,7 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 @click.option("--table", metavar="NAME", help="Parquet: write the records of this table as columns.")
 @click.option("--null", multiple=True, metavar="TEXT", help="Parquet: read this text as a missing number or time.")
 @click.option("--file-size", type=size, help="Parquet: keys and values in each file.  [default: 128M]")
+@click.option("--allow-loss", is_flag=True, help="Parquet: accept columns that lose TTLs, digits or a field.")
 @click.argument("file", type=click.Path(readable=False, writable=True, allow_dash=True))
 @json_option("Print the number of rows as a JSON object.")
 @with_target
@@ -82,8 +79,8 @@ def export(
 ) -> None:
     """Export one keyspace, so that `import` restores its keys, values and expiries.
 
-    FILE gets JSON lines, in key order; `-` is standard output. With --format parquet, FILE is a new folder or
-    s3://BUCKET/PREFIX.
+    FILE gets JSON lines, in key order; `-` is standard output. With --format parquet, or a name that ends in
+    .parquet, FILE is a new folder or s3://BUCKET/PREFIX.
 
     The export shows one moment, and only you can read its files.
 
@@ -101,6 +98,10 @@ def export(
     --schema takes the types string, binary, bool, int, float, date, timestamp (microseconds in UTC), time, duration and
     decimal(DIGITS,SCALE), and Arrow's names such as `int16` or `timestamp[ns]`. For other types, pass a file whose name
     ends in `.parquet`, and which has the wanted schema. `--schema infer` takes it from a sample, and prints it.
+
+    Columns that would lose something fail the export, unless you pass --allow-loss: numbers that lose digits as floats,
+    a column that no row has, and TTLs if the schema has `_key` or is that of a --table, but lacks `_expires_at_ms`.
+    `--schema infer` and --table add that column themselves.
 
     # Types of columns
 
@@ -121,7 +122,7 @@ def export(
     | union | not supported |
 
     Outside lists and structs, numbers and booleans can also be texts such as `"03"`, `".5"`, `"t"` and `"no"`. No
-    number is rounded to an integer, and spot checks warn of numbers that lose digits as `float64`.
+    number is rounded to an integer, and spot checks find numbers that lose digits as `float64`.
 
     Four columns describe the row itself: `_key` and `_value`, as binary or string, and `_version` and `_expires_at_ms`,
     as `int64`. The expiry is in milliseconds since 1970, and null for a key without a TTL.
@@ -143,18 +144,20 @@ def export(
     # JSON lines
 
     Binary data is written as base64, in "key_b64" and "value_b64". The row of a key with a TTL has "expires_at_ms", a
-    time in milliseconds since 1970. A FILE that ends in .gz is compressed.
+    time in milliseconds since 1970. A FILE that ends in .gz, .zst, .xz or .bz2 is compressed.
 
     `import` restores the same keys and values, byte for byte. Expiry times are accurate to within the duration of a
     request, and keys that have expired since the export are skipped.
 
     FILE is written as follows:
 
-    - A name that ends in `.csv` or similar is refused, unless you pass `--format jsonl`.
+    - A name that suggests another format or compression, such as `.csv`, `.arrow` or `.zip`, is refused.
 
     - The file belongs to you and has the mode 0600, also if it existed. To share it, run `chmod` afterward.
 
-    - An existing file changes only once all rows are read. An empty export never replaces data.
+    - An existing file changes only once all rows are read. Ctrl-C and SIGTERM leave it as it was.
+
+    - An empty export never replaces data.
 
     - Links are followed. The file is replaced atomically. If it has several hard links or its folder is read-only, it
     is overwritten in place instead.
@@ -172,8 +175,10 @@ def export(
     A folder never mixes two moments. If the snapshot has ended or the keyspace was replaced, the export must start
     over. It asks before it deletes finished files; without a terminal, that needs --yes.
     """
+    advice = "Only a table can be written as CSV: `shardkv table export NAME FILE`."
+    form = choose_format(file, form, ("jsonl", "parquet"), advice)
     _check_options(file, form, prefix, parquet)
-    with target.client() as db:
+    with unwinding_on_signals(), target.client() as db:
         if form == "parquet":
             rows = _export_parquet(target, db, file, prefix, parquet, snapshot=snapshot)
         else:
@@ -182,7 +187,7 @@ def export(
         _name_other_keyspaces(db)
 
 
-def _check_options(file: str, form: str | None, prefix: bytes | None, parquet: dict[str, Any]) -> None:
+def _check_options(file: str, form: str, prefix: bytes | None, parquet: dict[str, Any]) -> None:
     if form == "parquet":
         if is_stream(file) and not os.path.isdir(file):
             raise click.UsageError("--format parquet writes a folder, not a stream.")
@@ -198,20 +203,6 @@ def _check_options(file: str, form: str | None, prefix: bytes | None, parquet: d
         raise click.UsageError(f"{file!r} is a directory. Name a file, or pass --format parquet.")
     if file.startswith("s3://"):
         raise click.UsageError("An export to S3 needs --format parquet.")
-    if form is None:
-        refuse_other_format(
-            file,
-            "For Parquet, pass --format parquet. Only a table can be written as CSV: `shardkv table export NAME FILE`.",
-        )
-
-
-def refuse_other_format(file: str, alternatives: str) -> None:
-    """Raise UsageError if a file for JSON lines has the name of another format. A spreadsheet could run their texts."""
-    if (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
-        raise click.UsageError(
-            f"{file} would get JSON lines, not what {suffix} suggests. Name it .jsonl, or pass --format jsonl. "
-            + alternatives
-        )
 
 
 def _export_parquet(
@@ -240,9 +231,12 @@ def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapsho
             compressed(out, file) as packed,
             RowProgress("Exporting", None, visible=to_file) as progress,
         ):
-            taken_at = time.time()
-            ttls_from = time.time if source is db else lambda: taken_at
-            rows = _write_rows(patient_pages(source, prefix=prefix), ttls_from, packed, progress)
+            rows = 0
+            for keys, values, expiries in expiring_pages(source, None if source is db else time.time(), prefix=prefix):
+                lines = as_lines(keys, values, [expiry / 1000 or None for expiry in expiries])
+                rows += len(keys)
+                progress.show(0, rows)
+                packed.write(escaped_bytes(lines, json=True) if packed.isatty() else lines)
         if not rows and not is_stream(file) and has_content(file):
             raise InvalidArgument(
                 f"Nothing to export. {file} is not empty and was not overwritten.",
@@ -251,17 +245,13 @@ def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapsho
     return rows
 
 
-def _write_rows(
-    pages: Iterable[RowsWithTtls], ttls_from: Callable[[], float], out: IO[bytes], progress: RowProgress
-) -> int:
-    rows = 0
-    for keys, values, ttls_ms in pages:
-        now = ttls_from()
-        lines = as_lines(keys, values, [ttl_ms / 1000 + now if ttl_ms else None for ttl_ms in ttls_ms])
-        rows += len(keys)
-        progress.show(0, rows)
-        out.write(escaped_bytes(lines, json=True) if out.isatty() else lines)
-    return rows
+def expiring_pages(
+    source: Client[bytes] | Snapshot[bytes], taken_at: float | None, **bounds: Any
+) -> Iterator[tuple[list[bytes], list[bytes], list[int]]]:
+    """Yield keys, values, and expiries in milliseconds since 1970, or 0. `taken_at`: the time of any snapshot."""
+    for keys, values, ttls_ms in patient_pages(source, **bounds):
+        now_ms = int((taken_at or time.time()) * 1000)
+        yield keys, values, [ttl_ms and ttl_ms + now_ms for ttl_ms in ttls_ms] if any(ttls_ms) else [0] * len(keys)
 
 
 def _report(file: str, rows: int) -> None:
@@ -281,19 +271,6 @@ def _name_other_keyspaces(db: Client[bytes]) -> None:
         echo(
             f"Left out {counted(len(others), 'keyspace')}: {', '.join(others)}. Export each with --keyspace.", err=True
         )
-
-
-def compressed(out: IO[bytes], file: str) -> AbstractContextManager[IO[bytes]]:
-    if not file.lower().endswith(".gz"):
-        return nullcontext(out)
-    return io.BufferedWriter(gzip.GzipFile("", "wb", compresslevel=6, fileobj=out, mtime=0))
-
-
-def has_content(file: str) -> bool:
-    """Whether a regular file exists, and is neither empty nor the compressed form of nothing."""
-    with suppress(OSError, EOFError, zlib.error), gzip.open(file) as unpacked:
-        return bool(unpacked.read(1))
-    return os.path.exists(file) and os.path.getsize(file) > 0
 
 
 def is_stdout(file: str) -> bool:

@@ -13,7 +13,7 @@ from shardkv.base.outages import will_pass
 from shardkv.base.units import counted
 from shardkv.cli.data.export_snapshot import take_snapshot
 from shardkv.cli.data.outages import patiently
-from shardkv.cli.data.tables.catalog import stored_table
+from shardkv.cli.data.tables.catalog import finished_migrations, stored_table
 from shardkv.cli.data.workers import task_map
 from shardkv.cli.options import ClientOptions, confirm
 from shardkv.cli.progress import ByteProgress
@@ -22,12 +22,15 @@ from shardkv.client.blocking.client import Client
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
 from shardkv.contrib.arrow.dataset import Dataset
-from shardkv.contrib.arrow.exporting import ExportPlan, ExportProgress, read_plan, require_empty
+from shardkv.contrib.arrow.doubts import LossWarning
+from shardkv.contrib.arrow.exporting import Exactness, ExportPlan, ExportProgress, read_plan, require_empty
 from shardkv.contrib.arrow.inference import INFER
 from shardkv.contrib.arrow.schemas import DECIMAL, type_named
+from shardkv.contrib.arrow.table_files import EXPIRY_COLUMN
 from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
 from shardkv.importing.arrow.folders import Folder, locate
-from shardkv.importing.arrow.manifest import ExportManifest, read_manifest
+from shardkv.importing.arrow.manifest import KEY, ExportManifest, read_manifest
+from shardkv.importing.descriptions import EXACT_FIELDS, EXPIRY, ExportDescription
 from shardkv.limits import MIB
 from shardkv.wire.checks import to_bounds
 
@@ -71,6 +74,7 @@ class ParquetOptions(NamedTuple):
     table: str | None
     null: tuple[str, ...]
     file_size: int | None
+    allow_loss: bool
 
 
 class ParquetCommand:
@@ -101,7 +105,11 @@ class ParquetCommand:
         try:
             with warnings.catch_warnings(action="always", category=UserWarning):
                 warnings.showwarning = _show_warning
+                if not self._options.allow_loss:
+                    warnings.simplefilter("error", LossWarning)
                 return self._write_one_moment() if snapshot else self._write(self._db)
+        except LossWarning as loss:
+            raise InvalidArgument(str(loss), hint="To accept that, add --allow-loss --resume.") from None
         except SnapshotLost as error:
             error.hint = (
                 "Repeat the command with --resume, which offers to start over if the snapshot has ended. Or export to "
@@ -175,12 +183,22 @@ class ParquetCommand:
         # The columns must be of the same moment as the rows, or a new field would be left out.
         table = None if name is None else patiently(lambda: stored_table(source, name))
         partitions = planned or patiently(lambda: source.partitions(prefix=self._prefix, size=self._file_size))
-        dataset = Dataset(
-            partitions, self._schema, table=table, nulls=options.null, types=self._types, sample=options.sample
-        )
+        schema, types, exactness = self._schema, self._types, Exactness()
+        if table is not None and schema is None:
+            migrations = patiently(lambda: finished_migrations(source, table.name, allow_loss=options.allow_loss))
+            description = ExportDescription.of(table.definition, "parquet", migrations)
+            exactness = Exactness(description=description, table=(table.name, table.definition))
+        if exactness.table or options.schema == INFER:
+            types = pa.schema([*(types or ()), EXPIRY_COLUMN])
+        dataset = Dataset(partitions, schema, table=table, nulls=options.null, types=types, sample=options.sample)
+        names = dataset.schema.names
+        if exactness.table and EXACT_FIELDS in names:  # a field of that name goes into the export's own column
+            dataset = dataset.select(name for name in names if name != EXACT_FIELDS)
+        if EXPIRY not in names and (KEY in names or table is not None) and not options.allow_loss:
+            exactness = Exactness(refuses_ttls=True)
         if options.schema == INFER:
             echo(f"Inferred the columns {', '.join(f'{each.name}:{each.type}' for each in dataset.schema)}.", err=True)
-        export = dataset._export(self._folder, self._file_size)
+        export = dataset._export(self._folder, self._file_size, exactness)
 
         def show(state: ExportProgress) -> None:
             bar.show_bytes(state.bytes_done, state.bytes_total, note=counted(state.rows, "row"))
@@ -194,7 +212,7 @@ class ParquetCommand:
 
 
 def _show_warning(message: Warning | str, *place: object, **more: object) -> None:
-    echo(f"Warning: {message}", err=True)
+    echo(str(message) if isinstance(message, LossWarning) else f"Warning: {message}", err=True)
 
 
 def _file_size(given: int | None, earlier: ExportPlan | None) -> int:

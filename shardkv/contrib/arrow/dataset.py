@@ -16,7 +16,7 @@ from shardkv.base.extras import require_extras
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
 from shardkv.contrib.arrow.doubts import warn, warn_of_columns
-from shardkv.contrib.arrow.exporting import ExportProgress, ParquetExport, TaskMap
+from shardkv.contrib.arrow.exporting import Exactness, ExportProgress, ParquetExport, TaskMap
 from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
 from shardkv.contrib.arrow.inference import INFER, SAMPLE_ROWS, infer_schema, sample_of
 from shardkv.contrib.arrow.reading import ROW_COLUMNS, PageConverter
@@ -203,8 +203,11 @@ class Dataset:
         export = self._export(Folder(folder))
         return (export.start(resume=resume, before_discard=before_discard) or export.run(map, progress=progress)).rows
 
-    def _export(self, folder: Folder, file_size: int | None = None) -> ParquetExport:
-        return ParquetExport(folder, self.partitions, (self.schema, self._nulls, self._table, self._whole), file_size)
+    def _export(
+        self, folder: Folder, file_size: int | None = None, exactness: Exactness | None = None
+    ) -> ParquetExport:
+        columns = self.schema, self._nulls, self._table, self._whole
+        return ParquetExport(folder, self.partitions, columns, file_size, exactness or Exactness())
 
 
 def _table_schema(table: Table[Any], replaced: list[str]) -> pa.Schema:

@@ -14,21 +14,31 @@ CHECKED_ROWS = 4
 """Of each page, and again of its largest numbers. Comparing all digits would double the cost of a read."""
 
 
-def warn(text: str) -> None:
+class LossWarning(UserWarning):
+    """Columns lack something that the rows have. `shardkv export` fails instead."""
+
+
+def warn(text: str, category: type[Warning] = UserWarning) -> None:
     """Issue a warning at the line of the caller's program."""
     level = 1
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         level += 1
         frame = frame.f_back
-    warnings.warn(text, stacklevel=level)
+    warnings.warn(text, category, stacklevel=level)
 
 
 def warn_of_columns(empty: Iterable[str], rounded: Iterable[str] = (), rows: str = "row") -> None:
     for name in sorted(empty):
-        warn(f'No {rows} has a value for the column {name!r}. Check its name; the schema "infer" shows the fields.')
+        warn(
+            f'No {rows} has a value for the column {name!r}. Check its name; the schema "infer" shows the fields.',
+            LossWarning,
+        )
     for name in sorted(rounded):
-        warn(f"Numbers in the column {name!r} have lost digits as floats. Read it as an integer or a decimal.")
+        warn(
+            f"Numbers in the column {name!r} have lost digits as floats. Read it as an integer or a decimal.",
+            LossWarning,
+        )
 
 
 class ColumnDoubts:

@@ -10,14 +10,16 @@ import logging
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
+from msgspec.structs import replace
 
 from shardkv.base.units import counted
 from shardkv.client.core.locator import Locator
@@ -26,6 +28,7 @@ from shardkv.contrib.arrow.doubts import warn_of_columns
 from shardkv.contrib.arrow.field_names import WholeSchema
 from shardkv.contrib.arrow.reading import PageConverter
 from shardkv.contrib.arrow.table_columns import TableRows
+from shardkv.contrib.arrow.table_files import EXACT_COLUMN, UnfitColumn, with_exact_fields, write_batches
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.folders import STAGED, Folder
 from shardkv.importing.arrow.manifest import (
@@ -42,11 +45,12 @@ from shardkv.importing.arrow.manifest import (
     check_format,
     read_manifest,
 )
-from shardkv.limits import MIB
+from shardkv.importing.blocks import decode_columns
+from shardkv.importing.descriptions import ExportDescription
+from shardkv.tables.definition import TableDefinition
+from shardkv.tables.untyped import UntypedTable
 from shardkv.wire.partitions import RangePart
 
-GROUP_BYTES = 32 * MIB
-"""Of a row group, which a task holds in memory."""
 PART = re.compile(r"part-\d+-[0-9a-f]{12}\.parquet")
 PLAN_HEAD_BYTES = 64
 """The start of a plan, which has its id."""
@@ -62,6 +66,40 @@ class ExportProgress(NamedTuple):
     bytes_done: int
     bytes_total: int
     """Both are estimates of keys and values, before compression."""
+
+
+class Exactness(NamedTuple):
+    """What the export of a command promises beyond its columns."""
+
+    refuses_ttls: bool = False
+    """Whether an import would read the files, and make expiring rows permanent."""
+    description: ExportDescription | None = None
+    table: tuple[str, TableDefinition] | None = None
+    """Both are those of a table whose records must come back exactly."""
+
+    def batches(self, converter: PageConverter, partition: KeyPartition) -> Iterator[pa.RecordBatch]:
+        table = self.table and UntypedTable(*self.table)
+        for page, origin_ms in converter.pages(partition, with_ttls=self.refuses_ttls):
+            if self.refuses_ttls and (key := next(compress(page.keys, page.ttls or ()), None)):
+                raise InvalidArgument(
+                    f"The row with the key {key[:200]!r} expires, but the schema has no column for that.",
+                    hint=f"Export to a new folder with --types {EXPIRY}:int, or add --allow-loss --resume.",
+                )
+            batch = converter.batch_of(page, origin_ms)
+            if table:
+                rows = [*map(decode_columns, page.values or ())]
+                names = [field.name for field in table.definition.key]
+                if not all(name in row for name in names for row in rows):
+                    page = replace(
+                        page, values=[*map(table.with_key_fields, page.keys, page.values or (), strict=True)]
+                    )
+                    batch, rows = converter.batch_of(page, origin_ms), [*map(decode_columns, page.values or ())]
+                try:
+                    batch = with_exact_fields(batch, rows)
+                except UnfitColumn as error:
+                    problem = f"The column {error.args[0]!r} has a value that an import could not read."
+                    raise InvalidArgument(problem, hint="Give it the type string, with --types.") from None
+            yield batch
 
 
 class ExportPlan(msgspec.Struct, frozen=True):
@@ -103,13 +141,19 @@ def require_empty(folder: Folder) -> None:
 
 class ParquetExport:
     def __init__(
-        self, folder: Folder, partitions: Sequence[KeyPartition], columns: ReaderArguments, file_size: int | None = None
+        self,
+        folder: Folder,
+        partitions: Sequence[KeyPartition],
+        columns: ReaderArguments,
+        file_size: int | None,
+        exactness: Exactness,
     ) -> None:
         if len({(each._origin, each._snapshot and each._snapshot.name.id) for each in partitions}) != 1:
             raise InvalidArgument("An export needs partitions, all of one keyspace and at most one snapshot.")
         first, parts = partitions[0], [each._part for each in partitions]
         self._folder = folder
         self._columns = columns
+        self._exactness = exactness
         self._locator = first._locator
         schema, nulls, table, _ = columns
         fields = [(field.name, str(field.type), field.nullable) for field in schema]
@@ -143,7 +187,7 @@ class ParquetExport:
         state = ExportProgress(0, 0, sum(part.size for part in self._plan.parts))
         written: dict[str, ExportedFile] = {}
         # The random argument keeps Dask from answering with the failures of an earlier run.
-        task = partial(_write_part, self._folder, self._plan.id, self._columns, os.urandom(8))
+        task = partial(_write_part, self._folder, self._plan.id, self._columns, self._exactness, os.urandom(8))
         if progress is not None:
             progress(state)
         for result in map(task, _alternating(files)):
@@ -192,14 +236,14 @@ class ParquetExport:
             if file is None:
                 raise InvalidArgument(f"{name} is missing in {self._folder}.", hint="Resume the export.")
             files.append(file)
+        if empty := [set(file.empty) for file in files if file.rows]:  # as an error, it leaves the export incomplete
+            warn_of_columns(set.intersection(*empty), {name for file in files for name in file.rounded})
         rows = sum(file.rows for file in files)
         manifest = ExportManifest(FORMAT, self._locator.keyspace, bool(plan.snapshot), rows, files, plan.selection)
         with self._folder.writing(MANIFEST) as out:
             out.write(msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
         self._folder.delete(PLAN)
         self._folder.sync()
-        if empty := [set(file.empty) for file in files if file.rows]:
-            warn_of_columns(set.intersection(*empty), {name for file in files for name in file.rounded})
         return manifest
 
 
@@ -233,35 +277,39 @@ def _alternating(files: dict[str, KeyPartition]) -> list[tuple[str, KeyPartition
 
 
 def _write_part(
-    folder: Folder, plan_id: str, columns: ReaderArguments, run_id: bytes, file: tuple[str, KeyPartition]
+    folder: Folder,
+    plan_id: str,
+    columns: ReaderArguments,
+    exactness: Exactness,
+    run_id: bytes,
+    file: tuple[str, KeyPartition],
 ) -> ExportedFile:
     name, partition = file
     if finished := _finished(folder, name):
         return finished
     _require_plan(folder, plan_id)
-    schema = columns[0].with_metadata({FORMAT_KEY: str(FORMAT)})
+    schema = columns[0].append(EXACT_COLUMN) if exactness.table else columns[0]
     # Whole keys and values seldom repeat, and nobody filters by the order of values.
     options = {"use_dictionary": False, "write_statistics": [KEY, EXPIRY]} if schema == EXACT else {}
     converter = PageConverter(*columns)
-    group: list[pa.RecordBatch] = []
-    rows = group_bytes = 0
+
+    def doubts() -> tuple[tuple[str, ...], tuple[str, ...]]:
+        if exactness.table:  # the table has named the columns, and EXACT_COLUMN has all digits
+            return (), ()
+        return tuple(sorted(converter.doubts.empty)), tuple(sorted(converter.doubts.rounded))
+
     with folder.writing(name) as out:
-        with pq.ParquetWriter(out, schema, compression="zstd", write_page_checksum=True, **options) as writer:
-            for batch in converter.batches(partition):
-                group.append(batch)
-                rows += len(batch)
-                group_bytes += batch.nbytes
-                if group_bytes >= GROUP_BYTES:
-                    writer.write_table(pa.Table.from_batches(group))
-                    group, group_bytes = [], 0
-            if group:
-                writer.write_table(pa.Table.from_batches(group))
-            doubts = tuple(sorted(converter.doubts.empty)), tuple(sorted(converter.doubts.rounded))
-            if any(doubts):
-                writer.add_key_value_metadata({DOUBTS_KEY: msgspec.json.encode(doubts)})
+        rows = write_batches(
+            exactness.batches(converter, partition),
+            out,
+            schema.with_metadata({FORMAT_KEY: str(FORMAT)}),
+            exactness.description,
+            lambda: {DOUBTS_KEY: msgspec.json.encode(doubts())} if any(doubts()) else {},
+            **options,
+        )
         size = out.tell()
         _require_plan(folder, plan_id)  # a task that was given up must not change a finished export
-    return ExportedFile(name, rows, size, *doubts)
+    return ExportedFile(name, rows, size, *doubts())
 
 
 def _finished(folder: Folder, name: str) -> ExportedFile | None:

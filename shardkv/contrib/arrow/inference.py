@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, scan_of
-from shardkv.contrib.arrow.doubts import warn
+from shardkv.contrib.arrow.doubts import LossWarning, warn
 from shardkv.contrib.arrow.reading import NEEDS_ESCAPE, ROW_COLUMNS, from_stored, refuse_msgpack
 from shardkv.contrib.arrow.sampled import EXACT_IN_FLOAT, NOT_FINITE, TIMES
 from shardkv.errors import InvalidArgument
@@ -56,7 +56,10 @@ def infer_schema(sample: dict[bytes, bytes], given: list[str]) -> pa.Schema:
     fields = [pa.field(KEY, pa.string() if is_text else pa.binary())]
     for name, cells in _columns([*map(_record, sample, sample.values(), strict=False)]).items():
         if name in ROW_COLUMNS:
-            warn(f"The field {name!r} is left out, since that column describes the row. To get it, read _value.")
+            warn(
+                f"The field {name!r} is left out, since that column describes the row. To get it, read _value.",
+                LossWarning,
+            )
         elif (kind := _type_of(cells, 0)) is not None:
             fields.append(pa.field(name, kind))
         else:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial, reduce
-from itertools import chain
+from itertools import chain, starmap
 from operator import attrgetter, is_not, itemgetter, methodcaller
 from typing import Any
 from uuid import UUID
@@ -119,16 +119,20 @@ class PageConverter:
         return bool(self._nulls) and is_no_text
 
     def batches(self, partition: KeyPartition) -> Iterator[pa.RecordBatch]:
+        return starmap(self.batch_of, self.pages(partition))
+
+    def pages(self, partition: KeyPartition, *, with_ttls: bool = False) -> Iterator[tuple[Page, int]]:
+        """Yield the arguments of `batch_of`."""
         names, scan = self._schema.names, scan_of(partition)
-        scan.keys_only = {*names} <= {KEY}
-        scan.with_ttls = EXPIRY in names
+        scan.keys_only = {*names} <= {KEY} and not with_ttls
+        scan.with_ttls = with_ttls or EXPIRY in names
         scan.with_versions = VERSION in names
         asked_ms = int(time.time() * 1000)
         for page in client_at(partition._locator)._partition_pages(partition, scan):
             origin_ms = ttl_origin_ms(partition, page, asked_ms)
             if self._table is not None:
                 page = masked(page, [*map(self._table.key_pattern.fullmatch, page.keys)])
-            yield self.batch_of(page, origin_ms)
+            yield page, origin_ms
             asked_ms = int(time.time() * 1000)
 
     def batch_of(self, page: Page, origin_ms: int) -> pa.RecordBatch:

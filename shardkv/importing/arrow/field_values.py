@@ -1,9 +1,10 @@
 """`FieldValues`: turns an Arrow column into the values of a table's field, as far as the field's forms describe it.
 
-Invariant: where the forms do not show what a value should become, it is what stored_values.py returns, with a warning.
+Invariant: where the forms do not show what a value should become, it is what stored_values.py returns, and only
+with --allow-loss.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -36,6 +37,10 @@ class NotText(ValueError):
     """A binary value that is not UTF-8, in a column that is stored as text. Its argument is that column's name."""
 
 
+class DoubtfulValue(ValueError):
+    """A value that would be stored inexactly, or that a program may not read. Its arguments are why, and a hint."""
+
+
 def binary_columns(name: str, column: pa.Array) -> Iterator[tuple[str, bool]]:
     """Yield the name of each binary column at any depth, and whether its values are UTF-8."""
     kind = column.type
@@ -56,25 +61,35 @@ def binary_columns(name: str, column: pa.Array) -> Iterator[tuple[str, bool]]:
 class FieldValues:
     """Converts one column. `is_json`: the field has the kind "json", whose parts records.py does not convert.
 
-    `is_text`: the decisions of binary_columns.py.
+    `is_text`: the decisions of binary_columns.py. `base64` and `allow_loss`: those options.
     """
 
-    def __init__(self, name: str, forms: Forms, is_text: Mapping[str, bool], *, is_json: bool) -> None:
+    def __init__(
+        self,
+        name: str,
+        forms: Forms,
+        is_text: Mapping[str, bool],
+        base64: Sequence[str],
+        *,
+        is_json: bool,
+        allow_loss: bool,
+    ) -> None:
         self._is_text = is_text
         self._name = name
         self._forms = forms
         self._is_json = is_json
-        self._problem = ""
+        self._base64 = tuple(f"{folded(given)}." for given in base64)
+        self._allows_loss = allow_loss
 
     def __call__(self, column: pa.Array) -> list[Any]:
         """Return the objects whose JSON is stored. Raises ValueError."""
         return self._values(column, self._forms, self._name)
 
-    def warnings(self) -> list[str]:
-        return [f"Warning: the column {quoted(self._name)} {self._problem}."] if self._problem else []
-
-    def _doubt(self, problem: str) -> None:
-        self._problem = self._problem or problem
+    def _doubt(self, problem: str, hint: str) -> None:
+        if not self._allows_loss:
+            raise DoubtfulValue(
+                f"its column {quoted(self._name)} {problem}", f"{hint}. To accept that instead, pass --allow-loss."
+            )
 
     def _values(self, column: pa.Array, forms: Forms, path: str) -> list[Any]:
         kind = column.type
@@ -114,7 +129,7 @@ class FieldValues:
         objects = [form for form in forms if form.kind == "object"]
         if not objects:
             if not forms and len(keys):
-                self._doubt(f"has maps, which are stored as lists of pairs: its field may not be a dict. {_DESCRIBE}")
+                self._doubt("has maps, which would become lists of pairs, but its field may be a dict", _DESCRIBE)
             pairs = _union(form.items for form in forms if form.kind == "list")
             both = _union(form.items for form in pairs if form.kind == "list")
             sides = self._values(keys, both, key_path), self._values(items, both, item_path)
@@ -135,7 +150,7 @@ class FieldValues:
         if all(type(key) is str for key in keys):
             return keys
         if not forms:
-            self._doubt(f"has maps whose keys are not strings, but its field may read them as strings. {_DESCRIBE}")
+            self._doubt("has maps whose keys are not strings, but its field may read them as strings", _DESCRIBE)
         texts = map(msgspec.json.encode, keys)
         return [msgspec.json.decode(text) if text.startswith(b'"') else text.decode() for text in texts]
 
@@ -154,35 +169,38 @@ class FieldValues:
         mapping = dict(pairs)
         if len(mapping) == len(pairs):
             return mapping
-        self._doubt("has a map with a repeated key, which is stored as a list of pairs. A dict cannot read that")
+        self._doubt("has a map with a repeated key, which would become a list of pairs", "Remove one of them")
         return pairs
 
     def _binary(self, values: list[bytes | None], kinds: set[str], path: str) -> list[Any]:
+        if f"{folded(path)}.".startswith(self._base64):
+            return values
+        as_base64 = f"To store it as base64, pass --base64 {quoted(path)}"
         if kinds & _TEXTS and "bytes" not in kinds:
             try:
                 if self._is_text.get(folded(path), True):
                     return [None if each is None else each.decode() for each in values]
             except UnicodeError:
                 raise NotText(path) from None
-            self._doubt("has binary values, which are all stored as base64, since its field holds text")
+            self._doubt("has binary values that are not UTF-8, but its field holds text", as_base64)
         elif kinds & _TEXTS or not kinds:
-            self._doubt(f"has binary values, which are stored as base64: its field may be bytes or str. {_DESCRIBE}")
+            self._doubt("has binary values, but its field may be bytes or str", f"{_DESCRIBE}. {as_base64}")
         elif "bytes" not in kinds:
-            self._doubt("has binary values, which are stored as base64, but its field is not bytes. Cast the column")
+            self._doubt("has binary values, which would become base64, but its field is not bytes", "Cast the column")
         return values
 
     def _scalars(self, values: list[Any], source: pa.DataType, forms: Forms, kind: str) -> list[Any]:
         present = [each for each in values if each is not None]
         if kind == "number" and not types.is_floating(source) and any(map(_is_rounded, present)):
-            self._doubt("has numbers that lose digits in a float. To keep them, declare the field as Decimal")
+            self._doubt("has numbers that lose digits in a float", "Declare the field as Decimal")
         if kind == "bytes":  # many words and numbers pass as base64
-            self._doubt(f"has the type {source}, but its field is bytes. Unless it holds base64, cast it to binary")
+            self._doubt(f"has the type {source}, but its field is bytes", "Unless it holds base64, cast it to binary")
         if not self._is_json:
             return values
         if kind in _TIMES and any(isinstance(each, str) and loses_digits(each) for each in present):
-            self._doubt("has nanoseconds, but programs read microseconds. To keep them, use an integer field")
+            self._doubt("has nanoseconds, but programs read microseconds", "To keep them, use an integer field")
         if kind == "decimal" and types.is_floating(source) and str in map(type, present):
-            self._doubt("has NaN or infinity, which a Decimal of pydantic cannot read. Replace them")
+            self._doubt("has NaN or infinity, which a Decimal of pydantic cannot read", "Replace them")
         if all_fit(present, forms):
             return values
         return [each if each is None or fits(each, forms) else self._converted(each, kind) for each in values]
@@ -192,7 +210,7 @@ class FieldValues:
         if kind in KINDS and kind != "text":
             with suppress(ValueError):
                 return json_of(str(value), kind)
-        self._doubt(f"has the value {value!r:.60} where its field needs the kind {kind}. Cast the column")
+        self._doubt(f"has the value {value!r:.60} where its field needs the kind {kind}", "Cast the column")
         return value
 
 

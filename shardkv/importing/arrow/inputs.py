@@ -32,6 +32,7 @@ from shardkv.importing.arrow.stored_rows import FIRST_ROWS, ArrowRows
 from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes
 from shardkv.importing.binary_columns import SAMPLE_ROWS
 from shardkv.importing.column_check import check_columns
+from shardkv.importing.descriptions import FOOTER_KEY, ExportDescription, has_digest, parse_description, shape_of
 from shardkv.importing.lines import BadRow, row_bytes_max
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, Batches, ColumnNames, InputFile, InputPart, RowRules
 from shardkv.importing.rows import quoted
@@ -76,6 +77,8 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
             f"{file.name} is part of an export, but its folder has no {MANIFEST}, so it may be incomplete.",
             hint="Copy the whole export. To import only some of its files, name them instead of the folder.",
         )
+    with _reading(lambda: file.name):
+        description = _description_in(parquet.metadata, schema, file, stream) if rules.table else None
     parts: list[InputPart] = []
     first_group = first_row = end_row = size = 0
     for end_group, group in enumerate(groups, 1):
@@ -84,6 +87,7 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         rows = range(first_row + 1, end_row + 1)
         if rows and (size >= PART_BYTES or len(rows) >= PART_ROWS or end_group == len(groups)):
             parts.append(ParquetPart(file, range(first_group, end_group), rows, file.size * len(rows) // total))
+            parts[-1].description = description
             first_group, first_row, size = end_group, end_row, 0
     if parts:
         first = ArrowRows(parts[0], schema, rules, file.columns)
@@ -92,6 +96,16 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
             batches = _read_groups(parquet, range(len(groups)), _leaves(parquet, names), file, stream, rules)
             _sample_binary(parts[0], names, batches, rules)
     return parts
+
+
+def _description_in(
+    metadata: pq.FileMetaData, schema: pa.Schema, file: InputFile, stream: BinaryIO
+) -> ExportDescription | None:
+    """Programs that rewrite an export keep its metadata, so that alone proves nothing."""
+    if (data := (metadata.metadata or {}).get(FOOTER_KEY)) is None:
+        return None
+    found = parse_description(data, file.name)
+    return found if has_digest(stream, found, shape_of(schema.names, metadata.num_rows)) else None
 
 
 def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch], rules: RowRules) -> None:

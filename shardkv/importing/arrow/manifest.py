@@ -9,7 +9,7 @@ without a word. This way they fail, with an error that has the name of that file
 
 ID is that of the plan. So a late task of an abandoned plan cannot replace a part of the next one.
 
-An export without a schema has the columns of `EXACT`.
+An export without a schema has the columns of `EXACT`. That of a table also follows importing/descriptions.py.
 """
 
 import msgspec
@@ -97,6 +97,10 @@ def read_manifest(folder: Folder) -> ExportManifest | None:
         if name.endswith(".parquet") and not name.startswith((".", "_")):
             raise InvalidArgument(f"{name} does not belong to the export in {folder}.", hint="Move it elsewhere.")
     return manifest
+
+
+def holds_json(field: pa.Field) -> bool:
+    return AS_JSON.items() <= (field.metadata or {}).items() or isinstance(field.type, pa.JsonType)
 
 
 def is_exported(schema: pa.Schema) -> bool:

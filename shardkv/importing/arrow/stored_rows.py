@@ -15,9 +15,11 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from shardkv.importing.arrow.field_values import FieldValues, NotText, binary_columns
-from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
-from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes, to_objects
+from shardkv.importing.arrow.field_values import DoubtfulValue, FieldValues, NotText, binary_columns
+from shardkv.importing.arrow.manifest import EXPIRY, KEY, VALUE, holds_json, is_exported
+from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes, to_json, to_objects
+from shardkv.importing.descriptions import EXACT_FIELDS
+from shardkv.importing.exported_records import ExportedRecords
 from shardkv.importing.json_objects import encode_objects
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import row_bytes_max
@@ -69,17 +71,31 @@ class ArrowRows:
         except ValueError as error:
             raise part.bad(first_row, str(error), "Correct --columns or --ignore.") from None
         self._paths: dict[str, list[str]] = {}
-        self._records = None
+        self._records: TypedRecords | ExportedRecords | None = None
+        as_json = {field.name for field in schema if holds_json(field)}
+        self._as_json = as_json | {EXACT_FIELDS}
         self._field_values: dict[str, FieldValues] = {}
         try:
-            if rules.table is not None:
-                as_json = {field.name for field in schema if _holds_json(field)}
+            if (
+                rules.table
+                and part.description
+                and rules.table.takes_as_stored(part.description, rules.options, self._added)
+            ):
+                self._records = ExportedRecords(rules, part)
+            elif rules.table is not None:
                 self._records = TypedRecords(rules.table, rules.options, part, as_json)
                 self._records.expect([*schema.names, *self._added])
                 for name in schema.names:
                     if name not in as_json:
                         kind, forms = self._records.field_of(name)
-                        self._field_values[name] = FieldValues(name, forms, part.binary_columns, is_json=kind == "json")
+                        self._field_values[name] = FieldValues(
+                            name,
+                            forms,
+                            part.binary_columns,
+                            rules.table.cells.base64,
+                            is_json=kind == "json",
+                            allow_loss=rules.table.allow_loss,
+                        )
             elif self._template is None:
                 self._roles = _roles_in(schema, [name for name in self._stored if name not in self._added])
             else:
@@ -88,6 +104,8 @@ class ArrowRows:
         except ValueError as error:
             raise part.bad(first_row, str(error), "Name the key's columns with --key.") from None
         used = {*self._stored, *(path[0] for path in self._paths.values())}
+        if part.description:
+            used.add(EXACT_FIELDS)
         self.needed = [name for name in schema.names if name in used]
         """The columns that `batches` reads."""
         for field in map(schema.field, self.needed):
@@ -121,6 +139,8 @@ class ArrowRows:
                         f"Correct the row. Or repeat the whole import with --base64 {quoted(str(error))}, "
                         "which stores all values of that column as base64.",
                     ) from None
+                if len(some) == 1 and isinstance(error, DoubtfulValue):
+                    raise self._part.bad(self.next_row, *error.args) from None
                 if len(some) == 1:
                     raise self._part.bad(self.next_row, str(error)) from None
                 self.batch_rows = len(some) // 2  # until the bad row is alone
@@ -138,14 +158,14 @@ class ArrowRows:
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""
-        doubts = [warning for values in self._field_values.values() for warning in values.warnings()]
-        for warning in (
-            self.warnings + doubts + self._choice.warnings() + (self._records.notes() if self._records else [])
-        ):
+        for warning in self.warnings + self._choice.warnings() + (self._records.notes() if self._records else []):
             note(f"{self._part.name}: {warning}")
 
     def _convert(self, records: pa.RecordBatch) -> ImportBatch:
         count = len(records)
+        if isinstance(self._records, ExportedRecords):
+            texts = {name: to_json(records.column(name), holds_json=name in self._as_json) for name in self.needed}
+            return self._records.batch(texts, range(self.next_row, self.next_row + count))
         columns = {
             name: _objects(name, records.column(name), self._field_values.get(name, to_objects)) for name in self.needed
         }
@@ -218,14 +238,10 @@ class ArrowRows:
         return list(map(str.encode, map("".join, zip(*pieces, strict=True))))
 
 
-def _holds_json(field: pa.Field) -> bool:
-    return AS_JSON.items() <= (field.metadata or {}).items() or isinstance(field.type, pa.JsonType)
-
-
 def _objects(name: str, column: pa.Array, convert: Callable[[pa.Array], list[Any]]) -> list[Any]:
     try:
         return convert(column)
-    except NotText:
+    except NotText, DoubtfulValue:
         raise
     except UnicodeError:
         raise ValueError(f"its column {quoted(name)} is not UTF-8 text") from None

@@ -6,9 +6,11 @@ Invariant: a value is stored exactly or raises ValueError. It never becomes null
 import json
 import math
 from collections.abc import Iterable
+from datetime import datetime
 from itertools import accumulate, pairwise
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import types
@@ -66,6 +68,17 @@ def to_objects(column: pa.Array) -> list[Any]:
     else:
         raise TypeError(f"has the type {kind}, which is not supported")
     return objects
+
+
+def to_json(column: pa.Array, *, holds_json: bool) -> list[bytes]:
+    """Return the JSON that the cells of a table's export stand for. Its column `_exact` has what differs from that."""
+    if holds_json:
+        texts: list[bytes] = column.fill_null("null").cast(pa.large_binary()).to_pylist()
+        return texts
+    objects = to_objects(column)
+    if types.is_timestamp(column.type):  # without the trailing zeros
+        objects = msgspec.convert(objects, list[datetime | None])
+    return list(map(msgspec.json.encode, objects))
 
 
 def is_list(kind: pa.DataType) -> bool:

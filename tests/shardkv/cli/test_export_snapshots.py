@@ -1,6 +1,9 @@
 """An export reads one moment by default, and names --no-snapshot if it cannot."""
 
 import json
+import signal
+import subprocess
+import sys
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -58,6 +61,29 @@ def test_a_wait_for_a_snapshot_names_the_option(run, url, monkeypatch):
     monkeypatch.setattr(Client, "snapshot", refused_once)
     done = run("export", "-", "--router", url)
     assert done.code == 0 and "64 open snapshots" in done.err and "--no-snapshot" in done.err
+
+
+ENDS_ITSELF = """
+import os, signal, sys
+from shardkv.cli.data import export
+from shardkv.cli.main import main
+
+def patient_pages(source, **bounds):
+    print(source._name.id[:4].hex(), flush=True)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+export.patient_pages = patient_pages
+main(sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize("command", [COMMANDS[0], pytest.param(COMMANDS[1], marks=pytest.mark.long)])
+def test_sigterm_leaves_neither_a_file_nor_a_snapshot(url, shared_cluster, tmp_path, command):
+    words = [sys.executable, "-c", ENDS_ITSELF, *command, "out", "--router", url]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == -signal.SIGTERM and done.stdout and not [*tmp_path.iterdir()], done.stderr
+    with Admin(shared_cluster.address) as admin:
+        until(lambda: done.stdout.strip() not in [each.id for each in admin.status().snapshots])
 
 
 @pytest.mark.long

@@ -91,7 +91,7 @@ def imported(column, record_type):
     schema = schema_of(Table("t", record_type, key="id"))
     history = TypeHistory().with_type(schema.type_mark, schema.paths)
     history = history.with_forms(schema.paths, schema.forms, schema.exact_forms)
-    cells = CellOptions(types={}, decimal_comma=False, quoted_empty=False, spreadsheet=False)
+    cells = CellOptions(types={}, decimal_comma=False, quoted_empty=None, spreadsheet=False)
     table = RecordRules("t", msgspec.structs.replace(schema.declared, history=history), cells)
     part, notes = FramePart("The frame", pa.table({"id": [1], "x": column})), []
     try:
@@ -163,11 +163,11 @@ def pairs(*items, key="string"):
         (pairs((b"\xff", 2), key="binary"), dict[bytes, int], {b"\xff": 2}),
         (pairs(("a", 2)), list[tuple[str, int]], [("a", 2)]),
         (pa.array([{"sku": b"tea", "count": None}]), Line, Line("tea")),
-        (pairs(("a", 1), ("a", 2)), dict[str, int], "a known record type can read"),
+        (pairs(("a", 1), ("a", 2)), dict[str, int], "a repeated key"),
         (pairs((1, 2), key="int8"), dict, "keys are not strings"),
-        (pairs(("a", 2)), dict[int, int], "a known record type can read"),
+        (pairs(("a", 2)), dict[int, int], "needs the kind integer"),
         (pairs(("a", 2)), object, "lists of pairs"),
-        (pa.array([b"tea"]), object, "base64"),
+        (pa.array([b"tea"]), object, "may be bytes or str"),
         (pa.array([b"\xff"]), str, "not UTF-8"),
     ],
     ids=range(11),
@@ -200,14 +200,15 @@ def customers(importer):
     return table
 
 
-def test_a_definition_of_0_8_0_keeps_base64_with_a_warning_until_a_program_writes(importer, customers):
+def test_a_definition_of_0_8_0_needs_base64_until_a_program_writes(importer, customers):
     definition = json.loads(importer.db.get("customers:!definition"))
     del definition["history"]["exact_forms"]
     importer.db.put("customers:!definition", json.dumps(definition))
-    importer(write("a", {"name": [b"ann"], "region": [b"us"], "photo": [b"\xff"]}))
+    refusal = importer.refused(write("a", {"name": [b"ann"], "region": [b"us"], "photo": [b"\xff"]}))
+    assert 'column "region"' in refusal and "call migrate()" in refusal
+    importer("a", "--base64", "region", "--base64", "photo")
     assert customers.get("ann") == Customer("ann", "dXM=", photo=b"\xff")
-    assert [name for name in vars(Customer("")) if f'column "{name}"' in importer.messages] == ["region", "photo"]
-    customers.migrate()  # as the warning advises
+    customers.migrate()  # as the error advises
     importer("a")
     assert customers.get("ann") == Customer("ann", "us", photo=b"\xff") and 'column "' not in importer.messages
 
@@ -224,15 +225,16 @@ def test_a_folder_above_the_input_replaces_a_default(importer, customers, monkey
         importer(place, "--columns", "name,region,since")
         assert list(customers.scan()) == [Customer(name, "u s", date(2026, 3, 1)) for name in "abc"]
         assert '"Region=u s"' in importer.messages and "--columns" not in importer.messages
-    importer(place, "--ignore", "region")
+    importer(place, "--ignore", "region", "--replace")
     assert customers.get("c").region == "eu"
 
 
 def test_a_folder_above_the_input_changes_no_value_of_a_file_and_no_keyspace(importer, customers):
     importer(write("region=us/since=latest/a", "name,REGION,since\na,asia,\n"))
     assert customers.get("a") == Customer("a", "asia")
-    importer(write("region=us/since=latest/a", "name\na\n"))
-    assert customers.get("a") == Customer("a", "us") and 'Warning: the folder "since=latest"' in importer.messages
+    assert 'folder "since=latest"' in importer.refused(write("region=us/since=latest/a", "name\na\n"))
+    importer("region=us/since=latest/a", "--ignore", "since")
+    assert customers.get("a") == Customer("a", "us")
     importer(write("name=b/a", "region\nus\n"))
     assert customers.get("b") == Customer("b", "us")
     importer(write("name=b/b", "Report, March\n\nname,region\nc,asia\n"))  # the key's column still shows the header
@@ -292,9 +294,9 @@ def test_a_binary_column_is_text_or_base64_in_all_files(importer, documents):
     write("in/a", {"id": [1], "digest": [b"tea"], "line": [{"sku": b"tea"}]})
     for writer in (write, lambda name, data: feather.write_feather(pa.table(data), name)):
         writer("in/b", {"id": range(2, 22), "digest": [None] * 19 + [b"\xff"]})
-        importer("in")
+        assert '--base64 "digest"' in importer.refused("in")
+        importer("in", "--base64", "digest")
         assert documents.get(1) == Document(1, 1, "dGVh", Line("tea")) and documents.get(21).digest == "/w=="
-        assert 'Warning: the column "digest"' in importer.messages and '"line"' not in importer.messages
 
 
 def test_a_late_binary_value_names_the_option_that_imports_it(importer, documents, monkeypatch):

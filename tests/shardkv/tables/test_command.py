@@ -115,7 +115,8 @@ def test_verify(db, items, command):
 def test_an_export_is_imported(db, items, command, tmp_path, name):
     db.put("items:1000", "of another program")
     items.put(STORED[0], ttl=1000)
-    assert "lacks the TTLs of 1 record" in command("export", "items", tmp_path / name).err
+    assert command("export", "items", tmp_path / name).err == "Exported 3 records.\n"
+    assert "lacks the TTLs of 1 record" in command("export", "items", "-").err
     items.drop()
     items.migrate()
     assert "was not overwritten" in command("export", "items", tmp_path / name).err
@@ -125,18 +126,13 @@ def test_an_export_is_imported(db, items, command, tmp_path, name):
 
 
 @pytest.mark.parametrize("record", ['{"shop":"west","id":1,"price":"1"}', None])
-def test_an_export_warns_of_records_that_csv_would_change(db, items, command, record):
-    assert "Warning" not in command("export", "items", "-", "--format", "csv").err
+def test_a_pipe_says_which_records_its_csv_would_change(db, items, command, record):
+    assert "lacks" not in command("export", "items", "-", "--format", "csv").err
     if record is None:
         items.put(Item("west", 1, Decimal(1), code=""))
     else:
         db.put("items:west#a1#", record)
-    assert "an import of this file can change 1 record" in command("export", "items", "-", "--format", "csv").err
-
-
-def test_an_export_says_that_it_writes_no_parquet(items, command, tmp_path):
-    assert "export --format parquet" in command("export", "items", tmp_path / "items.parquet").err
-    assert not (tmp_path / "items.parquet").exists()
+    assert "empty field in 1 record" in command("export", "items", "-", "--format", "csv").err
 
 
 def test_an_import_names_a_pattern_that_matches_no_file(items, command, tmp_path):
@@ -239,15 +235,17 @@ def test_a_file_of_postgresql(items, command):
         b'w,1,1,t,2027-01-31 10:00:00.5+01,"a,"""",\nb",""\n'
         b'w,2,1,f,1890-01-01 00:53:28+00:53:28,"a,"""",b",\n'
     )
-    assert re.search(
-        r"line 3 has a quoted empty.*line 4 a bare.*--quoted-empty", command("import", "items", "-", stdin=rows).err
-    )
+    assert command("import", "items", "-", stdin=rows).code == 0
     assert [(item.is_sold, item.at, item.code) for item in items.scan("w")] == [
-        (True, datetime(2027, 1, 31, 9, 0, 0, 500_000, UTC), None),
+        (True, datetime(2027, 1, 31, 9, 0, 0, 500_000, UTC), ""),
         (False, datetime(1890, 1, 1, tzinfo=UTC), None),
     ]
-    assert "Warning" not in command("import", "items", "-", "--quoted-empty", stdin=rows).err
-    assert [item.code for item in items.scan("w")] == ["", None]
+    rows = rows.replace(b"shop", b'"shop"')  # a program that quotes every text may also quote a null
+    refused = command("import", "items", "-", stdin=rows)
+    assert refused.code == 2 and re.search(r"line 3 has a quoted empty.*line 4 a bare.*--quoted-empty", refused.err)
+    for option, code in (("--no-quoted-empty", None), ("--quoted-empty", "")):
+        assert command("import", "items", "-", option, stdin=rows).code == 0
+        assert [item.code for item in items.scan("w")] == [code, None]
     assert "they are for CSV" in command("import", "items", "-", "--quoted-empty", stdin=b'{"id": 1}').err
 
 
@@ -258,32 +256,23 @@ def test_an_import_fails_for_a_repeated_key(items, command):
     assert json.loads(command("import", "items", "-", "--last-wins", "--json", stdin=rows).out)["repeated"] == 1
 
 
-def test_export_and_import_warn_of_migrations_that_would_run_again(items, command):
+def test_a_pipe_says_that_it_lacks_the_migrations(items, command):
     items.migrate(name="cents")
     exported = command("export", "items", "-")
-    assert "does not record the migrations cents." in exported.err
-    assert "Warning" not in command("import", "items", "-", stdin=exported.out).err
-    with pytest.raises(ZeroDivisionError):
-        items.migrate(lambda item: 1 / 0, name="euros")
-    assert "unfinished migrations euros" in command("import", "items", "-", stdin=exported.out).err
-    items.drop()
-    items.migrate()
-    assert "migration" not in command("import", "items", "-", stdin=exported.out).err
-    items.migrate(name="cents")  # as the export advises
-    assert items.migrate(pytest.fail, name="cents") == 0 and list(items.scan()) == STORED
+    assert exported.code == 0 and "lacks the finished migrations cents." in exported.err
+    assert command("import", "items", "-", stdin=exported.out).code == 0
 
 
-def test_an_import_warns_of_what_programs_will_not_read_as_it_is_written(db, command):
+def test_an_import_refuses_what_programs_will_not_read_as_it_is_written(db, command):
     db.table(Table("items", Item, key="id")).migrate()
     header = b"shop,id,price,tags,at\nw,1,1,[],2027-01-01T00:00:00.000001000Z\n"
     rows = header + b"w,2,1,2027,\nw,3,1,[5],2027-01-01T00:00:00.00000025Z\n"
-    assert "Warning: line" not in command("import", "items", "-", stdin=header).err
+    assert command("import", "items", "-", stdin=header).code == 0
     refused = command("import", "items", "-", stdin=rows)
     assert refused.code == 2 and re.search('line 3: the field tags .* --type "tags=json"', refused.err)
-    for ending, code in ((b"", 0), (b"w,x,1,,\n", 2)):
-        done = command("import", "items", "-", "--type", "tags=json", stdin=rows + ending)
-        assert done.code == code
-        assert re.findall(r"Warning: line (.) gives the field (\w+)", done.err) == [("4", "at")]
+    refused = command("import", "items", "-", "--type", "tags=json", stdin=rows)
+    assert refused.code == 2 and re.search("line 4: the field at .* --allow-loss", refused.err)
+    assert command("import", "items", "-", "--type", "tags=json", "--allow-loss", stdin=rows).code == 0
     assert json.loads(db.get("items:a2#"))["tags"] == 2027
 
     wider = make_dataclass("Wider", [("id", int), ("tags", int | list[int])])

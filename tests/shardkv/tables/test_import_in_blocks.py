@@ -44,6 +44,7 @@ def rules(options):
 
     def rules(flag=""):
         flags = {name: name == flag for name in ("decimal_comma", "quoted_empty", "spreadsheet")}
+        flags["quoted_empty"] = flags["quoted_empty"] or None
         return RecordRules(table.name, table.definition, CellOptions(types={}, **flags))
 
     return rules

@@ -1,14 +1,14 @@
 """Finds the tables of a keyspace. Nothing lists them, so it looks for the keys of their definitions."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 
-from shardkv.errors import InvalidArgument, UnsupportedFormat
-from shardkv.tables.definition import TableKeys, parse_definition, parse_migration
+from shardkv.errors import InvalidArgument
+from shardkv.tables.definition import TableKeys, parse_definition
 from shardkv.tables.schema import NAME, check_name
 from shardkv.tables.untyped import UntypedTable
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.snapshot import Snapshot
+lazy from shardkv.importing.record_loader import named_migrations
 
 SCAN_KEYS = 1000
 
@@ -44,13 +44,13 @@ def stored_table(db: Client[bytes] | Snapshot[bytes], name: str) -> UntypedTable
     return UntypedTable(name, parse_definition(data, key))
 
 
-def named_migrations(db: Client[bytes] | Snapshot[bytes], name: str) -> dict[str, bool]:
-    """Return the named migrations of a table, each with whether it is finished."""
-    keys = TableKeys(name)
-    rows = dict(db.scan(prefix=keys.migration("")))
-    finished = {}
-    for migration in keys.named_migrations([*rows]):
-        key = keys.migration(migration)
-        with suppress(UnsupportedFormat):  # `migrate` reports it
-            finished[migration] = parse_migration(rows[key], key).finished
-    return finished
+def finished_migrations(db: Client[bytes] | Snapshot[bytes], name: str, *, allow_loss: bool) -> list[str]:
+    """Return those that an export records. Raises InvalidArgument for an unfinished one, unless `allow_loss`."""
+    migrations = named_migrations(db, name)
+    if not allow_loss and (unfinished := [each for each, is_finished in migrations.items() if not is_finished]):
+        raise InvalidArgument(
+            f"The table {name} has not finished the migration {', '.join(unfinished)}, and an export cannot show which "
+            "records have passed it.",
+            hint="Finish it first, by calling migrate again. To export the records as they are, pass --allow-loss.",
+        )
+    return [each for each, is_finished in migrations.items() if is_finished]

@@ -1,23 +1,26 @@
 """The commands of `shardkv table`."""
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
-from itertools import compress
+import time
+from collections.abc import Sequence
 from typing import Any
 
 import click
 import msgspec
 
+from shardkv.base.extras import require_extras
 from shardkv.base.units import counted
 from shardkv.base.units import table as aligned
-from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output, refuse_other_format
+from shardkv.cli.data.export import is_stdout, is_stream
+from shardkv.cli.data.export_names import FORMAT_NAMES, choose_format
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
 from shardkv.cli.data.importing.command import FileOrUrl, accepting_options, choosing_options, reading_options
-from shardkv.cli.data.outages import despite_overload, patient_pages, patiently
-from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
-from shardkv.cli.data.tables.saving import one_line, write_csv, write_lines
+from shardkv.cli.data.outages import despite_overload
+from shardkv.cli.data.tables.catalog import stored_table, table_names
+from shardkv.cli.data.tables.exporting import TableExport
+from shardkv.cli.data.tables.saving import one_line
 from shardkv.cli.data.workers import worker_options
+from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.key_arguments import TEXT_KEY, key_options
 from shardkv.cli.options import (
     ClientOptions,
@@ -31,27 +34,20 @@ from shardkv.cli.options import (
     wants_json,
     with_target,
 )
-from shardkv.cli.progress import ProgressBar, RowProgress, cancel_slow_message
+from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, InvalidRecord, UnsupportedFormat
 from shardkv.importing.cells import KINDS, value_of
-from shardkv.importing.reader import FORMATS, format_of_name
+from shardkv.importing.descriptions import DELIMITER_OF
+from shardkv.importing.reader import FORMATS
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
-from shardkv.tables.table import schema_of
-from shardkv.tables.untyped import UntypedTable
 lazy from shardkv.cli.data.importing.files import show_counts, shown, store_files
-lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.blocking.snapshot import Snapshot
 lazy from shardkv.importing.records import CellOptions, RecordRules, known_fields
 lazy from shardkv.tables.reports import TableProgress
 
 FAILED = 1
-SKIP_MIGRATION = "first mark it as finished: call migrate(name=NAME) without a function."
 
 _values = click.argument("values", metavar="[VALUE]...", type=TEXT_KEY, nargs=-1)
-_format = click.option(
-    "--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: by the name of FILE]"
-)
 
 
 @click.group(cls=ListingGroup)
@@ -284,10 +280,13 @@ def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
 )
 @click.option("--base64", metavar="COLUMN", multiple=True, help="Store this binary column as base64. Repeatable.")
 @click.option("--decimal-comma", is_flag=True, help="Read 1,5 in a cell as one and a half.")
-@click.option("--quoted-empty", is_flag=True, help='Read "" as an empty text instead of null, as PostgreSQL does.')
+@click.option("--quoted-empty/--no-quoted-empty", default=None, help='Read "" as an empty text, or as an empty cell.')
 @click.option(
     "--spreadsheet/--no-spreadsheet", default=None, help="Remove or keep the apostrophe that marks a text such as '=1."
 )
+@click.option("--replace", is_flag=True, help="Replace whole records, instead of keeping the fields that a row lacks.")
+@click.option("--allow-loss", is_flag=True, help="Round times and numbers that their fields cannot hold.")
+@click.option("--ignore-migrations", is_flag=True, help="Neither check nor record which migrations have finished.")
 @reading_options
 @accepting_options
 @json_option("Print the number of records as a JSON object.")
@@ -302,41 +301,62 @@ def import_records(
     null: tuple[str, ...],
     base64: tuple[str, ...],
     decimal_comma: bool,
-    quoted_empty: bool,
+    quoted_empty: bool | None,
     spreadsheet: bool | None,
+    replace: bool,
+    allow_loss: bool,
+    ignore_migrations: bool,
     **given: Any,
 ) -> None:
     """Put the records of FILE into an existing table, and update its indexes. Pass `-` to read standard input.
 
-    FILE is any file, folder or s3:// URL that `import` reads, such as an export. Each row replaces the whole
-    record with its key. Values must have the kinds that `shardkv table show` lists; validators do not run.
-    An empty cell is null if the field allows that, else an empty text, else the field's default, as for an enum.
-    Booleans and times may be written as PostgreSQL's COPY does.
+    FILE is any file, folder or s3:// URL that `import` reads. A stored record keeps the fields that a row has no column
+    for. Values must have the kinds that `shardkv table show` lists; validators do not run.
 
     The application creates the table with its first write or with `migrate()`, and should call `verify()` after an
-    import. Named migrations run again after an import into a new or dropped table.
-
-    A row that does not fit, or a repeated key, fails it. Stored records stay.
+    import. A row that does not fit, or a repeated key, fails it. Stored records stay.
 
     \b
     Example:
       shardkv table import orders orders.csv
       shardkv table import cities cities.csv --ignore comment --type 'area=number?'
     \f
+    # Rows and stored records
+
+    A row sets the fields that it has a column for; in JSON, those that it names. A new record gets the defaults for
+    the others. A stored one keeps them, and its expiry unless the row has `_expires_at_ms`. With --replace, each row
+    replaces the whole record and its expiry. Rows whose expiry has passed are skipped.
+
+    An empty cell is null if the field allows that, else an empty text, else the field's default, as for an enum. A null
+    in Parquet takes the default of a field that cannot be null. Booleans and times may be written as PostgreSQL's COPY
+    does.
+
+    If the header has no quotes, `""` is an empty text, as PostgreSQL writes it. Otherwise it is an empty cell, and the
+    import stops if the file also has bare ones. --quoted-empty and --no-quoted-empty decide that instead.
+
+    # Exports
+
+    An unchanged file of `table export` needs no option, and its rows replace whole records, unless you pass --columns
+    or --ignore. A text file needs its FILE.shardkv-export beside it for that. An edited file is read like any other.
+
+    An empty table takes over the finished migrations of the export, so that they do not run again. The import is
+    refused before its first row if the table and the export then differ in their finished migrations, or if a named
+    migration of the table is unfinished. With --ignore-migrations, it neither checks nor records them.
+
     # Marked texts
 
-    `table export` puts an apostrophe before each text that a spreadsheet would run, as in `'=1+1`. To import such a
-    file, pass --spreadsheet, which removes these marks from the header and the cells. If another program has written
-    the file and means its apostrophes, pass --no-spreadsheet. With neither, the import stops at the first cell that
-    looks marked. Run it again with one of them, and add --resume if the error offers that. Other apostrophes, as in
-    `'tis`, always stay.
+    `table export` marks each text that a spreadsheet would run, as in `'=1+1` and `a;'_=1+1`. The import removes the
+    marks of an unchanged export. For an edited one, a pipe, or a file of 0.11.0 or earlier, pass --spreadsheet. If
+    another program has written the file and means its apostrophes, pass --no-spreadsheet. With neither, the import
+    stops at the first cell that looks marked. Run it again with one of them, and add --resume if the error offers that.
+    Other apostrophes, as in `'tis`, always stay.
 
     # Columns and folders
 
     In Parquet and Arrow, a map fills a dict. A time at midnight without a zone fills a date, in any format.
 
     A folder such as `region=us/` supplies the field of that name, if the file has no column for it. That includes the
-    folders above FILE. If the value of a folder above FILE does not fit, the field gets its default, with a warning.
+    folders above FILE. If its value does not fit, the import stops; pass --ignore with its name.
 
     A name in --columns may be that of a column or of its field: `first_name` selects the column `First Name`. If it is
     neither, the import stops before it replaces a record.
@@ -347,19 +367,18 @@ def import_records(
     # Binary columns
 
     A binary column fills a `bytes` field as it is. It fills a `str` as text if the first 1,000 rows of every file are
-    UTF-8, or the first 4 MiB if that is less. Otherwise all its values become base64, with a warning. If only a later
-    value is not UTF-8, the import stops. Repeat it with `--base64 COLUMN`, or `--base64 COLUMN.FIELD` for one field of
-    a struct. If the column is part of the key, first delete the records that were stored under its text.
+    UTF-8, or the first 4 MiB if that is less. Otherwise, or if a later value is not UTF-8, the import stops. To store
+    all its values as base64, repeat it with `--base64 COLUMN`, or `--base64 COLUMN.FIELD` for one field of a struct.
+    If the column is part of the key, first delete the records that were stored under its text.
 
     # Doubtful values
 
     The import stops at a list, mapping or nested record that fits none of the types that have written to the table,
     because programs could not read it. If your program has a new type, pass `--type FIELD=json`.
 
-    It warns you of the first line of each field whose time is rounded to microseconds. A null in Parquet takes the
-    default of a field that cannot be null.
-
-    Parquet and Arrow also warn of numbers that lose digits in a float.
+    It also stops at a value that would change, or that a program may misread: a time with nanoseconds, a number of
+    Parquet or Arrow that loses digits in a float, or a column whose type does not suit its field. --allow-loss stores
+    such values as well as it can.
     """
     if not all(isinstance(file, str) for file in files):
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
@@ -376,31 +395,21 @@ def import_records(
     with target.client() as db:
         stored = despite_overload(lambda: stored_table(db, name))
         announce(target, f"Importing {shown(files)} into the table {name} of")
-        despite_overload(lambda: _warn_of_migrations(db, stored))
-        result, _ = store_files(target, db, files, RecordRules(name, stored.definition, cells), **given)
+        rules = RecordRules(name, stored.definition, cells, replace, allow_loss, ignore_migrations)
+        result, _ = store_files(target, db, files, rules, **given)
     show_counts(result, f"Imported {counted(result.imported, 'record')}.", always="repeated")
 
 
-def _warn_of_migrations(db: Client[bytes], stored: UntypedTable) -> None:
-    """A file does not show which migrations its records have passed."""
-    migrations = named_migrations(db, stored.name)
-    if unfinished := [name for name, is_finished in migrations.items() if not is_finished]:
-        echo(
-            f"Warning: the unfinished migrations {', '.join(unfinished)} will also run on imported records, even if "
-            "these have passed them.",
-            err=True,
-        )
-
-
-@table.command("export", short_help="Write the records of a table to a CSV or JSON lines file.")
+@table.command("export", short_help="Write the records of a table to a CSV, JSON lines or Parquet file.")
 @click.argument("name")
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
-@_format
+@click.option("--format", "form", type=click.Choice(FORMAT_NAMES), help="File format.  [default: by the name of FILE]")
 @click.option(
     "--spreadsheet/--no-spreadsheet",
     default=None,
     help="In CSV and TSV, mark the texts that a spreadsheet would run.  [default: spreadsheet]",
 )
+@click.option("--allow-loss", is_flag=True, help="Skip damaged records, and accept an unfinished migration.")
 @snapshot_option
 @json_option("Print the number of records as a JSON object.")
 @with_target
@@ -410,109 +419,76 @@ def export_records(
     name: str,
     file: str,
     *,
+    form: str | None,
     spreadsheet: bool | None,
+    allow_loss: bool,
     snapshot: bool | None,
-    **given: str | None,
 ) -> int:
     """Write the records of a table to FILE in key order, by default as JSON lines. Pass `-` for standard output.
 
-    The export shows one moment, and only you can read the file.
+    `table import` of the file gives the same records and expiries. Beside a text file, keep FILE.shardkv-export.
 
-    JSON lines are exact. In CSV, null, a missing field and an empty text all become an empty cell. Neither has the
-    TTLs, the definition or the finished migrations; `shardkv export --prefix NAME:` does. A FILE that ends in .gz is
-    compressed. It skips a record that is not a JSON object with a warning, and then exits with 1.
+    The export shows one moment, and only you can read the file.
 
     \b
     Example:
       shardkv table export orders orders.csv
+      shardkv table export orders orders.parquet
       shardkv table export orders - | head
     \f
+    # What a file has
+
+    The name chooses the format: .jsonl, .csv, .tsv or .parquet. Text is compressed if the name continues with .gz,
+    .zst, .xz or .bz2. A name that suggests anything else, or another --format, is refused. The snapshot and the file
+    follow the rules of `shardkv export`. For S3 and --jobs, run `shardkv export --format parquet --table NAME FOLDER`.
+
+    Besides its fields, a row can have two columns. `_expires_at_ms` is its expiry, in milliseconds since 1970. `_exact`
+    is a JSON object with what the other cells cannot show, such as the zone of a time in Parquet. A null in it marks a
+    field that the record lacks. In CSV and TSV, a bare empty cell is null, and `""` is an empty text. In Parquet, a
+    column has JSON if no other type fits all its values.
+
+    FILE.shardkv-export, or the footer of Parquet, describes the file: how its cells are written, and which named
+    migrations had finished. It applies only while the file is unchanged. It does not have the table's definition.
+
+    The export fails, and leaves an existing file as it is, if a record is not a JSON object, a named migration is
+    unfinished, or FILE.shardkv-export cannot be written. --allow-loss accepts these.
+
+    # Pipes
+
+    A pipe is for other programs, and gets only the fields. It lacks expiries and migrations, and in CSV, null, a
+    missing field and an empty text all become an empty cell. A record that is not a JSON object is skipped, and the
+    command then exits with 1, unless you pass --allow-loss.
+
     # Spreadsheets
 
     The file is UTF-8 without a byte order mark, so choose that encoding when you open it in a spreadsheet.
 
     A spreadsheet runs a cell that starts with `=`, `+`, `-` or `@`. So in CSV and TSV, such a text or name of a column
-    gets an apostrophe in front, and so does one that already looks marked. Negative numbers stay numbers.
-    `table import --spreadsheet` restores the texts exactly. For a program that needs them unmarked, pass
-    --no-spreadsheet. Without a --format or a name that implies one, --spreadsheet chooses CSV.
+    gets an apostrophe in front, and so does one that already looks marked. Since a spreadsheet may split the file at
+    another delimiter, such a sign gets the mark `'_` after a semicolon, bar, tab or line break inside a text, and in
+    TSV after a comma. Negative numbers stay numbers, except at the start of a line in a file.
 
-    The snapshot and the file follow the rules of `shardkv export`.
+    For a program that needs the texts unmarked, pass --no-spreadsheet. Without a --format or a name that implies one,
+    --spreadsheet chooses CSV.
     """
-    form = given["format"] or format_of_name(file) or ("csv" if spreadsheet else "jsonl")
-    if spreadsheet and form == "jsonl":
+    form = choose_format(file, form, FORMAT_NAMES, usual="csv" if spreadsheet else "jsonl")
+    if spreadsheet and form not in DELIMITER_OF:
         raise click.UsageError("--spreadsheet writes CSV or TSV. Name the file accordingly, or pass --format csv.")
-    if form == "jsonl" and not given["format"]:
-        refuse_other_format(file, "For Parquet, run `shardkv export --format parquet --table NAME FOLDER`.")
-    inexact = 0
-    with target.client() as db, ExitStack() as stack:
+    if file.startswith("s3://"):
+        raise click.UsageError(f"For S3, run `shardkv export --format parquet --table NAME {file}`.")
+    if form == "parquet":
+        if is_stream(file):
+            raise click.UsageError("Parquet needs a regular file, not a stream.")
+        require_extras(["arrow"])
+    with unwinding_on_signals(), target.client() as db:
         despite_overload(db.ping)
-        source = stack.enter_context(export_source(db, os.fsencode(f"{name}:"), snapshot=snapshot))
-        stored = patiently(lambda: stored_table(source, name))
-        migrations = patiently(lambda: named_migrations(source, name))
-        with open_output(file) as out, RowProgress("Exporting", None, visible=not is_stream(file)) as bar:
-            records = _ExportedRecords(source, stored, bar)
-            with compressed(out, file) as packed:
-                if form == "jsonl":
-                    write_lines(records, packed)
-                else:
-                    delimiter = "," if form == "csv" else "\t"
-                    history = stored.definition.history
-                    inexact = write_csv(records, packed, history, delimiter, spreadsheet=spreadsheet is not False)
-            if not records.count and not is_stream(file) and has_content(file):
-                message = f"The table {name} is empty. {file} is not, and was not overwritten."
-                raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
-    for warning in _export_warnings(records.expiring, inexact, [*migrations]):
-        echo(f"Warning: {warning}", err=True)
+        with export_source(db, os.fsencode(f"{name}:"), snapshot=snapshot) as source:
+            export = TableExport(source, None if source is db else time.time(), name, file, allow_loss=allow_loss)
+            export.write(form, spreadsheet=spreadsheet is not False)
+    if note := export.pipe_note():
+        echo(note, err=True)
     if wants_json():
-        click.echo(as_json({"exported": records.count}), err=is_stdout(file))
+        click.echo(as_json({"exported": export.count}), err=is_stdout(file))
     else:
-        echo(f"Exported {counted(records.count, 'record')}.", err=True)
-    return FAILED if records.skipped else 0
-
-
-def _export_warnings(expiring: int, inexact: int, migrations: list[str]) -> Iterator[str]:
-    if expiring:
-        yield f"the file lacks the TTLs of {counted(expiring, 'record')}."
-    if inexact:
-        yield (
-            f"an import of this file can change {counted(inexact, 'record')}, because a missing field and an "
-            "empty text look like null. Export JSON lines to keep them apart."
-        )
-    if migrations:
-        yield (
-            f"the file does not record the migrations {', '.join(migrations)}. After an import into a new or dropped "
-            f"table, they run again. To skip one there, {SKIP_MIGRATION}"
-        )
-
-
-class _ExportedRecords:
-    """Iterates over the JSON of all records in pages, and counts them."""
-
-    def __init__(self, db: Client[bytes] | Snapshot[bytes], stored: UntypedTable, bar: RowProgress) -> None:
-        self._db = db
-        self._schema = schema_of(stored)
-        self._bar = bar
-        self.count = 0
-        self.expiring = 0
-        self.skipped = 0
-
-    def __iter__(self) -> Iterator[list[bytes]]:
-        start, stop = self._schema.keys.records
-        for page in patient_pages(self._db, start=start, stop=stop):
-            self._bar.show(0, self.count)
-            is_record = list(map(self._is_record, page.keys, page.values, strict=True))
-            if records := list(compress(page.values, is_record)):
-                self.count += len(records)
-                self.expiring += sum(map(bool, compress(page.ttls_ms, is_record)))
-                yield records
-
-    def _is_record(self, key: bytes, data: bytes) -> bool:
-        if (record_id := self._schema.id_in(key)) is None:
-            return False
-        try:
-            self._schema.decode(data, record_id)
-        except InvalidRecord as error:
-            echo(f"Warning: {error.message}", err=True)
-            self.skipped += 1
-            return False
-        return True
+        echo(f"Exported {counted(export.count, 'record')}.", err=True)
+    return FAILED if export.skipped and not allow_loss else 0

@@ -1,21 +1,35 @@
-"""Writes the JSON of records as JSON lines or CSV. Independent of the client."""
+"""Reads the records of an export, and writes them as JSON lines or CSV. importing/descriptions.py has the format.
 
-import csv
+Invariant: an *exact* file gives an import the same records. A pipe gets only the columns of their fields.
+"""
+
+import re
 import tempfile
-from collections import Counter
-from collections.abc import Iterable
-from itertools import chain, repeat
-from types import SimpleNamespace
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain, compress, repeat
+from operator import itemgetter
 from typing import IO
 
 import msgspec
 
 from shardkv.cli.terminal import escaped_bytes
-from shardkv.importing.cells import cells_of, marked
+from shardkv.errors import InvalidRecord
+from shardkv.importing.blocks import decode_columns
+from shardkv.importing.cells import TEXT_MARK, cells_of, marked, marked_cells
+from shardkv.importing.descriptions import EXACT_FIELDS, EXPIRY, OWN_COLUMNS, RecordPage
+from shardkv.importing.lines import BOM
+from shardkv.tables.definition import id_pattern
 from shardkv.tables.history import TypeHistory
+from shardkv.tables.table import schema_of
+from shardkv.tables.untyped import UntypedTable
 
-_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_EMPTY_TEXT = msgspec.Raw(b'""')
+STRING_KINDS = ("text", "decimal", "date", "datetime", "uuid")
+_NULL = msgspec.Raw(b"null")
+
+type ExpiringRows = tuple[list[bytes], list[bytes], list[int]]
+"""Keys, values, and expiries as in `RecordPage`."""
 
 
 def one_line(record: bytes) -> bytes:
@@ -23,58 +37,180 @@ def one_line(record: bytes) -> bytes:
     return msgspec.json.format(record, indent=-1) if b"\n" in record or b"\r" in record else record
 
 
-def _on_one_line(records: list[bytes]) -> list[bytes]:
-    joined = b"".join(records)
-    return list(map(one_line, records)) if b"\n" in joined or b"\r" in joined else records
+def record_pages(
+    pages: Iterable[ExpiringRows], table: UntypedTable, on_invalid: Callable[[InvalidRecord], object]
+) -> Iterator[RecordPage]:
+    """Parse the records among the rows, each once. No page is empty."""
+    schema = schema_of(table)
+    is_record = re.compile(re.escape(schema.keys.prefix) + id_pattern(table.definition).pattern).fullmatch
+    for keys, values, expiries in pages:
+        with suppress(ValueError, KeyError, RecursionError):
+            text = b" ".join(values).decode()
+            if "\n" not in text and "\r" not in text and all(map(is_record, keys)):
+                fields = [*map(decode_columns, values)]
+                deque(map(itemgetter(*schema.key_names), fields), 0)
+                yield RecordPage(values, fields, expiries)
+                continue
+        page = RecordPage([], [], [])
+        for key, value, expiry in compress(zip(keys, values, expiries, strict=True), map(is_record, keys)):
+            try:
+                record = one_line(table.with_key_fields(key, value))
+            except InvalidRecord as error:
+                on_invalid(error)
+                continue
+            page.records.append(record)
+            page.fields.append(decode_columns(record))
+            page.expiries.append(expiry)
+        if page.records:
+            yield page
 
 
-def write_lines(pages: Iterable[list[bytes]], out: IO[bytes]) -> None:
-    for records in pages:
-        lines = b"\n".join(_on_one_line(records)) + b"\n"
+def write_lines(pages: Iterable[RecordPage], out: IO[bytes], *, exact: bool) -> None:
+    for page in pages:
+        lines = b"\n".join(page.records) + b"\n"
+        if exact and (any(page.expiries) or any(f'"{name}"'.encode() in lines for name in OWN_COLUMNS)):
+            lines = b"\n".join(map(_with_own_columns, *page, strict=True)) + b"\n"
         out.write(escaped_bytes(lines, json=True) if out.isatty() else lines)
 
 
-def write_csv(
-    pages: Iterable[list[bytes]], out: IO[bytes], history: TypeHistory, delimiter: str, *, spreadsheet: bool
-) -> int:
-    """Write a column for each field that any record has. Only the last record shows which these are.
+def _with_own_columns(record: bytes, fields: dict[str, msgspec.Raw], expiry: int) -> bytes:
+    if EXPIRY in fields or EXACT_FIELDS in fields:
+        namesakes = {name: fields.pop(name) for name in OWN_COLUMNS if name in fields}
+        record = msgspec.json.encode({**fields, EXACT_FIELDS: namesakes})
+    return b'%b,"%b":%d}' % (record.rstrip()[:-1], EXPIRY.encode(), expiry) if expiry else record
 
-    `spreadsheet`: mark what a spreadsheet would run. Returns the number of records with an empty cell that an import
-    may read as something else.
+
+class _SpooledPage(msgspec.Struct):
+    rows: int
+    cells: dict[str, list[str]]
+    """As they are written, with marks and quotes."""
+    exact: dict[int, dict[str, bytes]]
+    """By row: the JSON for the column EXACT_FIELDS, as far as this page shows it."""
+
+
+class CsvWriter:
+    """Writes a column for each field that any record has. Only the last record shows which these are.
+
+    `spreadsheet`: mark what a spreadsheet would run.
     """
-    names: dict[str, object] = {}
-    spooled: list[tuple[int, int]] = []  # the rows and the bytes of each page
-    exact = Counter[int]()  # records without a doubtful empty text, by their number of fields
-    with tempfile.TemporaryFile() as spool:
-        for records in pages:
-            rows = list(map(_decode_fields, _on_one_line(records)))
-            columns = {}
-            sizes = list(map(len, rows))
-            for name in dict.fromkeys(chain.from_iterable(rows)):
-                field, values = (
-                    history.known(name),
-                    list(map(dict.get, rows, repeat(name), repeat(b"null"), strict=False)),
-                )
-                columns[name] = cells_of(values, field.kind, spreadsheet=spreadsheet)
-                if field.nullable and _EMPTY_TEXT in values:
-                    sizes = [-1 if value == _EMPTY_TEXT else size for value, size in zip(values, sizes, strict=True)]
-            names |= dict.fromkeys(columns)
-            exact.update(sizes)
-            spooled.append((len(rows), spool.write(msgspec.msgpack.encode(columns))))
-        spool.seek(0)
-        if names:
-            _write_rows(out, [[marked(name, is_text=True) if spreadsheet else name for name in names]], delimiter)
-        for count, size in spooled:
-            columns = msgspec.msgpack.decode(spool.read(size))
-            cells = [columns.get(name) or repeat("", count) for name in names]
-            _write_rows(out, zip(*cells, strict=True) if cells else repeat((), count), delimiter)
-    return exact.total() - exact[len(names)]
 
+    def __init__(self, history: TypeHistory, delimiter: str, *, spreadsheet: bool, exact: bool) -> None:
+        self._history = history
+        self._delimiter = delimiter
+        self._spreadsheet = spreadsheet
+        self._is_exact = exact
+        self._names: dict[str, None] = {}
+        self._is_text: dict[str, bool] = {}
+        """By column, once it has had a value."""
+        self._sizes = Counter[int]()
+        """The records by their number of columns; -1 if their cells are ambiguous in another way."""
 
-def _write_rows(out: IO[bytes], rows: Iterable[Iterable[str]], delimiter: str) -> None:
-    lines: list[str] = []
-    csv.writer(SimpleNamespace(write=lines.append), delimiter=delimiter).writerows(rows)
-    if out.isatty():
-        out.writelines(escaped_bytes(line[:-2].encode()) + b"\n" for line in lines)
-    else:
-        out.write("".join(lines).encode())
+    @property
+    def texts(self) -> tuple[str, ...]:
+        """The columns whose cells are strings."""
+        return tuple(compress(self._is_text, self._is_text.values()))
+
+    @property
+    def ambiguous(self) -> int:
+        """The number of records that their cells alone do not give back."""
+        return self._sizes.total() - self._sizes[len(self._names)]
+
+    def write(self, pages: Iterable[RecordPage], out: IO[bytes]) -> None:
+        sizes = []
+        expires = False
+        with tempfile.TemporaryFile() as spool:
+            for page in pages:
+                spooled = self._convert(page)
+                if self._is_exact and any(page.expiries):
+                    spooled.cells[EXPIRY] = [str(expiry or "") for expiry in page.expiries]
+                    expires = True
+                sizes.append(spool.write(msgspec.msgpack.encode(spooled)))
+            spool.seek(0)
+            names = [*self._names, *[EXPIRY] * expires]
+            has_exact = self._is_exact and self.ambiguous > 0
+            if names:
+                self._write_rows(out, [[self._text_cell(name)] for name in names + [EXACT_FIELDS] * has_exact])
+            for size in sizes:
+                spooled = msgspec.msgpack.decode(spool.read(size), type=_SpooledPage)
+                columns = [spooled.cells.get(name) or [""] * spooled.rows for name in names]
+                self._write_rows(out, [*columns, self._exact_cells(spooled)] if has_exact else columns)
+
+    def _convert(self, page: RecordPage) -> _SpooledPage:
+        rows = page.fields
+        names = [*dict.fromkeys(chain.from_iterable(rows))]
+        exact = defaultdict[int, dict[str, bytes]](dict)
+        for name in OWN_COLUMNS if self._is_exact else ():
+            if name in names:
+                names.remove(name)
+                for at, row in enumerate(rows):
+                    if name in row:
+                        exact[at][name] = bytes(row.pop(name))
+        sizes = [-1 if at in exact else len(row) for at, row in enumerate(rows)] if exact else [*map(len, rows)]
+        has_gaps = min(sizes) < len(names)
+        cells = {}
+        for name in names:
+            values = map(dict.get, rows, repeat(name), repeat(_NULL), strict=False)
+            joined = b"\n".join(values).decode()
+            texts = joined.split("\n")
+            cells[name] = self._cells(name, texts)
+            for at in self._ambiguous_rows(name, texts, joined):
+                exact[at][name] = texts[at].encode()
+                sizes[at] = -1
+            for at in [at for at, row in enumerate(rows) if name not in row] if has_gaps and self._is_exact else ():
+                exact[at][name] = b"null"
+        self._names |= dict.fromkeys(names)
+        self._sizes.update(sizes)
+        return _SpooledPage(len(rows), cells, exact)
+
+    def _ambiguous_rows(self, name: str, texts: list[str], joined: str) -> list[int]:
+        """Return the rows whose cell is read as another value, such as a number in a column of strings."""
+        field = self._history.known(name)
+        if not self._is_exact:
+            return [at for at, text in enumerate(texts) if text == '""'] if field.nullable and '""' in texts else []
+        if field.kind == "json" or (filled := len(texts) - texts.count("null")) == 0:
+            return []
+        strings = joined.count('\n"') + joined.startswith('"')
+        is_text = self._is_text.setdefault(name, field.kind in STRING_KINDS if field.kind else strings > 0)
+        if strings == filled * is_text:
+            return []
+        return [at for at, text in enumerate(texts) if text != "null" and text.startswith('"') != is_text]
+
+    def _cells(self, name: str, texts: list[str]) -> list[str]:
+        kind = self._history.known(name).kind
+        cells = cells_of(texts, kind)
+        if self._spreadsheet:
+            cells = marked_cells(cells, texts, kind, self._delimiter)
+        if self._needs_quotes("".join(cells)):
+            cells = [*map(self._quoted, cells)]
+        if self._is_exact and kind != "json" and '""' in texts:
+            cells = [text if text == '""' else cell for cell, text in zip(cells, texts, strict=True)]
+        return cells
+
+    def _exact_cells(self, page: _SpooledPage) -> list[str]:
+        lacked = {name: b"null" for name in self._names if name not in page.cells}
+        patches = [tuple((page.exact.get(at, {}) | lacked).items()) for at in range(page.rows)]
+        cells = {
+            patch: self._text_cell(msgspec.json.encode({name: msgspec.Raw(data) for name, data in patch}).decode())
+            for patch in set(patches) - {()}
+        }
+        return [*map(cells.get, patches, repeat(""), strict=False)]
+
+    def _text_cell(self, text: str) -> str:
+        return self._quoted(marked(text, self._delimiter, is_text=True) if self._spreadsheet else text) or '""'
+
+    def _needs_quotes(self, text: str) -> bool:
+        return self._delimiter in text or '"' in text or "\n" in text or "\r" in text or BOM in text
+
+    def _quoted(self, cell: str) -> str:
+        return '"' + cell.replace('"', '""') + '"' if self._needs_quotes(cell) else cell
+
+    def _write_rows(self, out: IO[bytes], columns: list[list[str]]) -> None:
+        if len(columns) == 1:  # an empty line is no row
+            columns[0] = [cell or '""' for cell in columns[0]]
+        elif self._spreadsheet and self._is_exact:  # split at another delimiter, a line such as -5,0+A1 is a formula
+            columns[0] = [TEXT_MARK + cell if cell[:1] == "-" else cell for cell in columns[0]]
+        lines = map(self._delimiter.join, zip(*columns, strict=True))
+        if out.isatty():
+            out.writelines(escaped_bytes(line.encode()) + b"\n" for line in lines)
+        else:
+            out.write("\r\n".join([*lines, ""]).encode())

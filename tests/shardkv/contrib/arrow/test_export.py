@@ -43,6 +43,9 @@ def export(run, url, db, folder):
     return lambda *options, to=folder: run("export", str(to), *common, *options)
 
 
+OWN = {"_expires_at_ms": None, "_exact": None}
+
+
 def table_in(folder):
     if folder.is_local:
         table = pq.read_table(folder.path)
@@ -62,15 +65,15 @@ def rows_in(folder, column="_value"):
 
 @contextmanager
 def failing_in_the_second_file():
-    batches, started = PageConverter.batches, []
+    pages, started = PageConverter.pages, []
 
-    def fail(reader, partition):
+    def fail(reader, partition, **options):
         started.append(partition)
-        yield from batches(reader, partition)
+        yield from pages(reader, partition, **options)
         if len(started) == 2:
             raise ShardUnavailable("A node is down.")
 
-    with mock.patch.object(PageConverter, "batches", fail):
+    with mock.patch.object(PageConverter, "pages", fail):
         yield
 
 
@@ -195,7 +198,7 @@ def test_columns_from_a_schema_or_a_table(db, export, folder, tmp_path):
     assert parse_schema(folder.path_of(max(folder.sizes()))) == parse_schema(options[-1])
     db.table(Table("items", Item, key="id")).put(Item(1, 0.5, ["a"]))
     assert export("--table", "items", "--snapshot", to=(items := Folder(tmp_path / "items"))).code == 0
-    assert table_in(items).to_pylist() == [{"id": 1, "weight": 0.5, "tags": '["a"]'}]
+    assert table_in(items).to_pylist() == [{"id": 1, "weight": 0.5, "tags": '["a"]'} | OWN]
 
 
 def test_the_columns_of_a_table_are_those_of_the_snapshot(db, export, folder):
@@ -217,7 +220,7 @@ def test_the_columns_of_a_table_are_those_of_the_snapshot(db, export, folder):
     put_with("before", "after")
     assert export(*options, "--keyspace", "default").code != 0
     assert export(*options).code == 0
-    assert table_in(folder).to_pylist() == [{"id": 1, "before": 7}]
+    assert table_in(folder).to_pylist() == [{"id": 1, "before": 7} | OWN]
 
 
 @pytest.mark.parametrize("same", [[], ["--file-size", "1024K"]])
@@ -240,7 +243,7 @@ def test_dask_workers_resume_an_export_and_name_a_bad_row(db, export, folder, tm
     loopback = {"host": "127.0.0.1", "dashboard_address": "127.0.0.1:0", "worker_dashboard_address": "127.0.0.1:0"}
     with (
         distributed.LocalCluster(n_workers=1, **loopback) as workers,
-        mock.patch.object(PageConverter, "batches", side_effect=AssertionError("read by the command")),
+        mock.patch.object(PageConverter, "pages", side_effect=AssertionError("read by the command")),
     ):
         options = ["--snapshot", "--dask", workers.scheduler_address]
         assert "Exported 100 rows" in export(*options, "--resume").err

@@ -17,7 +17,7 @@ def resume(run, url, db, tmp_path):
 
 
 def test_a_node_that_is_only_out_of_reach_does_not_end_the_snapshot(db, resume, tmp_path):
-    with mock.patch.object(PageConverter, "batches", side_effect=SnapshotLost("Cut off.", detail={"node": "node-1"})):
+    with mock.patch.object(PageConverter, "pages", side_effect=SnapshotLost("Cut off.", detail={"node": "node-1"})):
         assert resume().code != 0
     db.put("a", "later")
     assert resume().code == 0

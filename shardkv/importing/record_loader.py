@@ -1,0 +1,179 @@
+"""Stores the records of an import in their table, with their index entries, expiries and migrations.
+
+Invariant: a stored record is read, merged with its row, and written in one transaction.
+"""
+
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from math import inf
+from typing import Any
+
+import msgspec
+
+from shardkv.base.units import TTL_MS_MAX
+from shardkv.errors import (
+    BatchTooLarge,
+    InvalidArgument,
+    KeyTooLarge,
+    ShardKVError,
+    TransactionConflict,
+    UniqueViolation,
+    UnsupportedFormat,
+    ValueTooLarge,
+)
+from shardkv.importing import storing
+from shardkv.importing.blocks import decode_columns
+from shardkv.importing.parts import InputPart
+from shardkv.importing.patience import Patience
+from shardkv.importing.reader import ImportBatch
+from shardkv.importing.records import LOAD_RECORDS, RecordRules, TableBatch, known_fields
+from shardkv.importing.tasks import Note
+from shardkv.layers.blocking import RawTransaction
+from shardkv.tables.blocking.writes import RecordPut, put_records
+from shardkv.tables.definition import MigrationProgress, TableKeys, parse_migration
+from shardkv.tables.table import schema_of
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.snapshot import Snapshot
+
+IGNORE_MIGRATIONS = "To import the records as they are, pass --ignore-migrations."
+
+
+class RecordLoader:
+    """Puts the batches of one part into a table."""
+
+    def __init__(self, db: Client[Any], rules: RecordRules, part: InputPart, warn: Note) -> None:
+        table = rules.table()
+        self._store = db.table(table)._store
+        self._schema = schema_of(table)
+        self._part = part
+        self._patience = Patience(warn, storing.RETRY_S)
+        self._step = LOAD_RECORDS
+        """The records that fit into a transaction."""
+        self._synonyms: dict[str, set[str]] = {}
+        """The names under which a record may have a renamed field, by each of them."""
+        for name, field in known_fields(rules.definition, {}).items():
+            for each in (name, *field.aliases) if field.aliases else ():
+                self._synonyms.setdefault(each, set()).update((name, *field.aliases))
+
+    def store(self, batch: ImportBatch) -> list[bool]:
+        """Like `store_columns`. An error gets the number of its records that are stored as `loaded`."""
+        assert isinstance(batch, TableBatch)
+        stored: list[bool] = []
+        try:
+            while len(stored) < len(batch.keys):
+                stored += self._store_step(batch, range(len(stored), len(batch.keys))[: self._step])
+        except ShardKVError as error:
+            error.detail["loaded"] = stored.count(True)
+            raise
+        return stored
+
+    def _store_step(self, batch: TableBatch, rows: range) -> list[bool]:
+        """Returns nothing if the step must be repeated."""
+        try:
+            stored: list[bool] = self._store.transact(self._put, batch, rows)
+        except ShardKVError as error:
+            is_too_large = isinstance(error, BatchTooLarge | KeyTooLarge | ValueTooLarge)
+            if len(rows) > 1 and (is_too_large or isinstance(error, TransactionConflict)):
+                self._step = len(rows) // 2
+                return []
+            if is_too_large:
+                why = f"the record is too large, or has too many index entries. {error.message.rstrip('.')}"
+                hint = "Shorten its values and lists, or call drop_index for the index of such a list."
+                raise self._part.bad(batch.lines[rows[0]], why, hint) from error
+            if isinstance(error, UniqueViolation):
+                error.hint = "Change one of them, in the file or in the table."
+            self._patience.pause_or_raise(error)
+            return []
+        self._patience.reset()
+        self._step = min(LOAD_RECORDS, self._step + self._step // 16 + 1)
+        return stored
+
+    def _put(self, tx: RawTransaction, batch: TableBatch, rows: range) -> list[bool]:
+        now_ms = int(time.time() * 1000)
+        is_live = [not expiry or expiry > now_ms for expiry in batch.expiries[rows.start : rows.stop]]
+        live = [at for at, is_kept in zip(rows, is_live, strict=True) if is_kept]
+        old = {} if batch.is_whole else tx.get_many([batch.keys[at] for at in live])
+        start = len(self._schema.keys.prefix)
+        puts = []
+        for at in live:
+            key, data, expiry = batch.keys[at], batch.values[at], batch.expiries[at]
+            old_data = old.get(key)
+            if old_data is not None or batch.lacked:
+                data = self._merged(old_data, batch, at)
+            old[key] = None if batch.is_whole else data
+            ttl_s = min(expiry - now_ms, TTL_MS_MAX) / 1000 if expiry else inf
+            keeps_ttl = old_data is not None and not batch.has_expiry[at]
+            puts.append(RecordPut(key[start:], data, ttl_s, keep_ttl=keeps_ttl, if_absent=False))
+        put_records(tx, self._schema, puts)
+        return is_live
+
+    def _merged(self, old_data: bytes | None, batch: TableBatch, at: int) -> bytes:
+        """Return the record of a row, with the stored fields that the row says nothing about."""
+        given = decode_columns(batch.values[at])
+        try:
+            fields = {} if old_data is None else decode_columns(old_data)
+        except ValueError, RecursionError:  # the row replaces a value that is no record
+            fields = {}
+        replaced = batch.columns.union(given)
+        for name in replaced.union(*map(self._synonyms.__getitem__, replaced & self._synonyms.keys())) - given.keys():
+            fields.pop(name, None)
+        fields |= given
+        for name in batch.lacked:
+            if fields.keys().isdisjoint(self._synonyms.get(name, (name,))):
+                hint = "Give it a value. No stored record has one, and the table's record type has no default for it."
+                raise self._part.bad(batch.lines[at], f"it has no value for the field {name}", hint)
+        return msgspec.json.encode(fields)
+
+
+def named_migrations(db: Client[bytes] | Snapshot[bytes], name: str) -> dict[str, bool]:
+    """Return the named migrations of a table, each with whether it is finished."""
+    keys = TableKeys(name)
+    rows = dict(db.scan(prefix=keys.migration("")))
+    finished = dict.fromkeys(keys.named_migrations([*rows]), False)
+    for migration in finished:
+        key = keys.migration(migration)
+        with suppress(UnsupportedFormat):  # `migrate` reports it
+            finished[migration] = parse_migration(rows[key], key).finished
+    return finished
+
+
+def adopt_migrations(db: Client[bytes], rules: RecordRules, parts: Iterable[InputPart], note: Note) -> None:
+    """Give an empty table the finished migrations of the exports among the parts.
+
+    Raises InvalidArgument, without any effect, if a migration could then miss imported records, or change them twice.
+    """
+    exports = {frozenset(part.description.migrations): part.name for part in parts if part.description}
+    if len(exports) > 1:
+        raise InvalidArgument(
+            f"The exports {' and '.join([*exports.values()][:2])} have passed different migrations.",
+            hint=f"Import the older one first, and migrate the table. {IGNORE_MIGRATIONS}",
+        )
+    own = named_migrations(db, rules.name)
+    finished = {name for name, is_finished in own.items() if is_finished}
+    passed, file = next(iter(exports.items()), (frozenset(finished), ""))
+    if unfinished := sorted(own.keys() - finished - passed):
+        raise InvalidArgument(
+            f"The table {rules.name} has not finished the migration {', '.join(unfinished)}, which would change only "
+            "some of the imported records.",
+            hint=f"Finish it first, by calling migrate again. {IGNORE_MIGRATIONS}",
+        )
+    if missed := sorted(finished - passed):
+        raise InvalidArgument(
+            f"The table {rules.name} has finished the migration {', '.join(missed)}, but the records of {file} have "
+            "not passed it.",
+            hint=f"Import them into a table that has not, migrate that, and export it. {IGNORE_MIGRATIONS}",
+        )
+    if not (new := sorted(passed - finished)):
+        return
+    schema = schema_of(rules.table())
+    start, stop = schema.keys.records
+    if any(map(schema.id_in, db.scan(start, stop, keys_only=True))):
+        raise InvalidArgument(
+            f"The records of {file} have passed the migration {', '.join(new)}, but the table {rules.name} has not, "
+            "and is not empty. That migration would change them again.",
+            hint=f"Run it on the table first. {IGNORE_MIGRATIONS}",
+        )
+    done = msgspec.json.encode(MigrationProgress(next=start, stop=start, finished=True))
+    db.put_many(dict.fromkeys(map(schema.keys.migration, new), done))
+    note(f"Marked as finished, since the records of {file} have passed it: the migration {', '.join(new)}.")
