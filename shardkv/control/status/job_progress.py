@@ -54,7 +54,7 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
         elif number in transfers:
             sent, to_send = transfers[number]
             # The planned size stays. The files to send can be much larger: after a split, they have both halves.
-            size = size or to_send or cluster.bytes_of(number)
+            size = size or (0 if number in sizes else to_send) or cluster.bytes_of(number)
             done += min(size, size * sent // to_send if to_send else sent)
             if to_send:
                 moving_bytes += size

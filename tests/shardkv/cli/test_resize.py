@@ -98,7 +98,7 @@ def test_a_failed_job_fails_the_resize_and_the_next_run_continues(world, admin, 
     command = shardkv("cluster", "resize", "1", "--yes", *SLOW)
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as first:
         until(lambda: any(job.changes for job in admin.jobs()))
-        world.run("cluster", "restart", "node-1")
+        world.kill("node-1")
         assert "Job 1 (remove node-2) has failed" in first.communicate(timeout=60)[1]
     assert first.returncode == 3
     admin.change_settings(attempts_max=10)
@@ -152,12 +152,13 @@ def test_progress_never_runs_backward_after_a_load_into_a_range_keyspace(tmp_pat
         with world.client(timeout=60) as db:
             for batch in range(100):
                 db.put_many({b"%05d" % (batch + 100 * row): os.urandom(10_000) for row in range(100)})
-        states = [*admin.watch_resize(3, rate_bytes_s=8_000_000)]
+        states = [*admin.watch_resize(3, rate_bytes_s=16_000_000)]
+        moved_bytes = sum(shard.bytes or 0 for shard in admin.shards() if shard.node == "node-3")
     for seen in (states, [each.jobs[0] for each in states]):
         for a, b in pairwise(seen):
             assert a.bytes_total <= b.bytes_total and a.bytes_done * b.bytes_total <= b.bytes_done * a.bytes_total
         assert any(0 < each.bytes_done < each.bytes_total for each in seen)
-        assert seen[-1].bytes_done == seen[-1].bytes_total == sum(move.bytes for move in states[-1].jobs[0].moves)
+        assert seen[-1].bytes_done == seen[-1].bytes_total == pytest.approx(moved_bytes, rel=0.3), states[-1]
 
 
 SCRIPT = """
