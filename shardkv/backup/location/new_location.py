@@ -23,7 +23,11 @@ _DATA_FILES = ("run/cluster.json", "node.json", "meta.sqlite3")
 
 
 def check_if_new(location: Location, objects: Objects) -> None:
-    """Raise InvalidArgument if a location without backups would silently be local, or unencrypted."""
+    """Raise InvalidArgument if a location without backups would silently be local, or unencrypted.
+
+    One inside a data directory is refused even if it has backups.
+    """
+    check_outside_data(location)
     refusal = refusal_if_remote(os.fspath(location))
     if refusal is None and os.environ.get(KEY_VARIABLE) == "" and not isinstance(location, KeyedLocation):
         refusal = InvalidArgument(
@@ -51,13 +55,21 @@ def concerns_about(location: Location) -> list[str]:
     path, concerns = Path(os.path.abspath(os.path.expanduser(text))), []
     if not os.path.exists(path.parent):
         concerns.append(f"{path.parent} did not exist, and was created. Check whether a disk is not mounted.")
-    real = Path(os.path.realpath(path))
-    inside = [each for each in (real, *real.parents) if any(os.path.exists(each / name) for name in _DATA_FILES)]
-    if inside:
-        concerns.append(
-            f"{path} is inside the data directory {inside[-1]}, and would be lost with it. Use another disk."
-        )
     return concerns
+
+
+def check_outside_data(location: Location) -> None:
+    """Raise InvalidArgument if a location is in a data directory, unless another disk is mounted there."""
+    text = os.fspath(location)
+    real = Path(os.path.realpath(os.path.expanduser(text)))
+    for each in () if text.startswith("s3://") else (real, *real.parents):
+        if any(os.path.exists(each / name) for name in _DATA_FILES):
+            raise InvalidArgument(
+                f"{real} is inside the data directory {each}, and would be lost with it.",
+                hint="Choose a directory outside of it, best on another disk. You can move existing backups there.",
+            )
+        if os.path.ismount(each):
+            return
 
 
 def give_to_services(location: Location, secret_file: str) -> list[str]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.following.follow import Following
 from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
-from shardkv.backup.location.new_location import concerns_about, refusal_if_remote
+from shardkv.backup.location.new_location import check_outside_data, refusal_if_remote
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.client.core.arguments import DATA_DIR
 from shardkv.errors import InvalidArgument
@@ -122,8 +122,7 @@ def _checked_location(location: str, stored: ServiceRecord | None) -> str:
             raise InvalidArgument(f"There is no directory {parent}.", hint="Mount its disk, or create it.")
         if refusal := refusal_if_remote(location):
             raise refusal
-        if concerns := concerns_about(location):
-            raise InvalidArgument(concerns[0])
+        check_outside_data(location)
     return path
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.backup import prune_backups, verify_backups
-from shardkv.errors import DiskFull, ShardUnavailable
+from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.make_golden import as_json
 from tests.shardkv.backup.world import (
     GOLDEN,
@@ -192,3 +192,14 @@ def test_a_full_node_can_be_backed_up_but_takes_no_restore(tmp_path):
         restart("")
         world.admin.restore_backup(tmp_path / "backups", replace=True)
         assert contents(world, "default") == expected
+
+
+def test_a_location_inside_a_data_directory_is_refused(world, tmp_path):
+    (tmp_path / "data/run").mkdir(parents=True)
+    (tmp_path / "data/run/cluster.json").touch()
+    (tmp_path / "link").symlink_to("data")
+    for store in world.admin.create_backup, world.admin.follow_backup:
+        for location in "data", "data/backups/new", "link/backups":
+            with pytest.raises(InvalidArgument, match="inside the data directory"):
+                store(tmp_path / location)
+    assert [each.name for each in (tmp_path / "data").iterdir()] == ["run"]
