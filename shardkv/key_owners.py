@@ -36,14 +36,14 @@ def owners_with(db: RawStore, prefixes: Collection[bytes]) -> list[KeyOwner]:
     return [owner for kind, own in by_kind.items() if own for owner in kind.existing(db, own)]
 
 
-def search(db: RawStore, span: Span) -> Iterator[list[KeyOwner]]:
+def search(db: RawStore, span: Span, kinds: Iterable[type[KeyOwner]] = KINDS) -> Iterator[list[KeyOwner]]:
     """Find the owners that may have keys in a range, and yield those of each page that it reads.
 
     Nothing lists them. The search skips the keys that share a start such as `user:`, and reads all others.
     """
     if at_bounds := _divided_by(span).keys():
         yield owners_with(db, at_bounds)
-    for kind in KINDS:
+    for kind in kinds:
         rest, seen = overlap(span, kind.SPACE), set[bytes]()
         while rest and (keys := [*db.scan(*rest, limit=PAGE_KEYS, keys_only=True)]):
             matches = filter(None, [*map(kind.KEY.match, keys), kind.PREFIX.match(keys[-1])])

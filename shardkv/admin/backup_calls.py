@@ -65,9 +65,8 @@ class BackupCalls:
         Raises StorageError if the location cannot be written, StoreLocked if another backup or prune is using it.
         """
         location = with_key(location, key_file)
-        return create(
-            self._for_backup(rate_bytes_s, on_progress), location, full=full, keyspaces=checked_keyspaces(keyspaces)
-        )
+        cluster, chosen = self._for_backup(rate_bytes_s, on_progress), checked_keyspaces(keyspaces)
+        return create(cluster, location, full=full, keyspaces=chosen, client=self._backup_client)
 
     def follow_backup(
         self,
@@ -146,7 +145,8 @@ class BackupCalls:
         """Restore all keyspaces, or one `keyspace`, optionally `as_name`. A keyspace in the URL counts as `keyspace`.
 
         It restores backup `id`, or the time `at`, or else the newest stored state. If it would replace data, and
-        changes were stored after the newest backup, you must pass `id` or `at`.
+        changes were stored after the newest backup, you must pass `id` or `at`. So you must if that state has no key to
+        restore, and an earlier one has some.
 
         `replace`: delete the data of existing keyspaces; without it, they must be empty. `replicas`: by default those
         of the keyspace that is replaced, else of the backup. `users`: add the saved users that do not exist.
@@ -156,7 +156,9 @@ class BackupCalls:
         `at`: restore the last moment up to this time that `follow_backup` has stored: a datetime, a timedelta before
         now, or text such as "10m" or "2027-01-31 14:01". "latest" restores the newest stored state; `id` then only
         names its cluster. `prefix`: put back only these keys, with ordinary writes, and delete those that did not
-        exist; without a keyspace, in "default". `dry_run`: change no key, and only count the `differences`.
+        exist; without a keyspace, in "default". It repairs the indexes of the records that it puts back, raises
+        UniqueViolation if they then have duplicates, and refuses any other part of a table, queue or log. `dry_run`:
+        change no key, and only count the `differences`.
 
         `lost`: after an accepted loss of data, put back the keys of the affected shards as of the last backup or moment
         before it, and keep all later writes. With `replace`, the affected keyspaces go back to that state as a whole.

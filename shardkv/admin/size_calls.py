@@ -27,7 +27,8 @@ class SizeCalls:
 
         `max_bytes`: the limit on its keys and values, in bytes or as a string such as "500M"; 0 removes the limit.
         `when_full`: "refuse", the default for a new limit, or "evict", which deletes keys that were not used recently.
-        `cache`: True makes it evict, and backups leave it out. After False, it evicts only with `when_full="evict"`.
+        `cache`: True makes it evict, and backups leave it out until it has a table, queue or log. After False, it
+        evicts only with `when_full="evict"`.
 
         Raises ShardUnavailable if a node does not confirm the change. It is stored then, but that node may still evict.
         """

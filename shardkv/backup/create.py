@@ -16,6 +16,7 @@ from math import inf
 import google_crc32c
 import msgspec
 
+from shardkv.backup.caches import Clients, mark_caches
 from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
 from shardkv.backup.cut import (
     Cut,
@@ -79,8 +80,12 @@ def create(
     keyspaces: Collection[str] | None = None,
     for_series: str = "",
     is_interim: bool = False,
+    client: Clients | None = None,
 ) -> Backup:
-    """`keyspaces`: None for all. `for_series`: the id that `follow` wants. If that is taken, it gets a higher one."""
+    """`keyspaces`: None for all. `for_series`: the id that `follow` wants. If that is taken, it gets a higher one.
+
+    `client`: to search the caches with. `follow` does that itself.
+    """
     warnings: list[str] = []
     on_progress = cluster.on_progress
 
@@ -91,8 +96,10 @@ def create(
     cluster = replace(cluster, on_progress=report)
     objects = open_objects(location, report)
     topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
-    check_chosen(topology, keyspaces)
     check_if_new(location, objects)
+    if client is not None and mark_caches(cluster, client, topology, keyspaces):
+        topology = cluster.topology()
+    check_chosen(topology, keyspaces)
     concerns = concerns_about(location)  # before the lock creates the directory
     concerns += give_to_services(location, cluster.secret_file)
     with objects.locked() as check_lock:

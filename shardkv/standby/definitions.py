@@ -28,7 +28,7 @@ def copy_users(writer: SoleWriter, own: Topology, source: Topology) -> None:
 
 
 def copy_caches(writer: SoleWriter, own: Topology, source: Topology, positions: Positions) -> None:
-    """Keep an empty cache for each one of the source. Those from before a switch have outdated keys."""
+    """Keep an empty cache for each that the source leaves out. Those from before a switch have outdated keys."""
     wanted = source.keyspace_documents
     positions.caches = [name for name in positions.caches if name in wanted and name in own.keyspace_documents]
     for name in caches_of(own):
@@ -47,6 +47,12 @@ def copy_limit(writer: SoleWriter, own: Topology, keyspace: KeyspaceDocument) ->
     """The nodes apply it only after a promotion."""
     if own.keyspace_documents[keyspace.name].limit != keyspace.limit:
         writer.cluster.change("set_size", keyspace=keyspace.name, **_size_arguments(keyspace.limit))
+        if _has_owners(keyspace) != _has_owners(own.keyspace_documents[keyspace.name]):
+            writer.cluster.change("mark_cache", keyspace=keyspace.name, has_owners=_has_owners(keyspace))
+
+
+def _has_owners(keyspace: KeyspaceDocument) -> bool:
+    return keyspace.is_cache and not keyspace.is_left_out
 
 
 def _size_arguments(limit: SizeLimit | None) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from shardkv.backup.background import BackgroundCall
+from shardkv.backup.caches import mark_caches
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
@@ -126,6 +127,11 @@ def open_way_back(cluster: Cluster, location: Location, own_id: str) -> StandbyS
 
 def _check_lossless(standby: SiteAccess, source: SiteAccess, positions: Positions) -> None:
     """Raise InvalidArgument if a switch would lose keys (Y13), or leave no site writable."""
+    if new := mark_caches(source.cluster, source.client, source.cluster.topology(), None):
+        raise ShardUnavailable(
+            f"The cache {new[0]} has a new table, queue or log, which the standby lacks.",
+            hint="Repeat the switch once the standby has copied that keyspace.",
+        )
     early = positions.early if positions.early is not None and positions.early.is_proven else None
     early = early or compare_clocks(positions, read_clocks(standby.cluster), read_clocks(source.cluster))
     if early is not None:

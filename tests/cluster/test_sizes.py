@@ -114,7 +114,7 @@ def test_a_redis_database_is_a_cache_in_commands_metrics_and_backups(tmp_path):
             world.admin.create_backup(location, keyspaces=["1"])
         with following(world, location) as moment:
             notices = [report.notice for report in moment.reports]
-        assert "Leaving out keyspace '1': caches are not backed up." in notices
+        assert "Leaving out keyspace '1': caches are not backed up until they have a table, queue or log." in notices
         assert any("changes of keyspace 'default' every" in notice for notice in notices)
 
         world.admin.drop_keyspace("1")

@@ -247,7 +247,7 @@ class SeriesWriter:
         if self.keyspace not in topology.keyspaces:
             what = "is being replaced" if self.keyspace in existing_keyspaces(topology) else "was dropped"
             raise SeriesEnded(f"It {what}.")
-        if topology.keyspace_documents[self.keyspace].is_cache:
+        if topology.keyspace_documents[self.keyspace].is_left_out:
             raise SeriesEnded("It has become a cache.")
         identity = identity_of(topology, self.keyspace)
         if cluster_id_of(topology) != self.cluster_id or identity[0] != self.identity[0]:

@@ -12,7 +12,7 @@ lazy from shardkv.admin import Admin, Keyspace
 
 MAX_SIZE_HELP = "Limit on its keys and values, such as 500M; 0 for none."
 WHEN_FULL_HELP = "Beyond --max-size: refuse writes (the default), or evict keys that were not used recently."
-CACHE_HELP = "Make it a cache: it evicts beyond --max-size, and backups leave it out."
+CACHE_HELP = "Make it a cache: it evicts beyond --max-size. Backups skip it until it has a table, queue or log."
 
 
 def size_options[C: Callable[..., Any]](command: C) -> C:
@@ -41,7 +41,10 @@ def limit_text(keyspace: Keyspace) -> str:
         return ""
     beyond = f"beyond {size_text(keyspace.max_bytes)}"
     if keyspace.cache:
-        return f"Keyspace {keyspace.name} is a cache: it evicts keys {beyond}, and backups leave it out."
+        return (
+            f"Keyspace {keyspace.name} is a cache: it evicts keys {beyond}, and backups leave it out until it has a "
+            "table, queue or log."
+        )
     return f"Keyspace {keyspace.name} {'evicts keys' if keyspace.when_full == 'evict' else 'refuses writes'} {beyond}."
 
 

@@ -37,13 +37,13 @@ def losses_of(topology: Topology, keyspace: str) -> list[Loss]:
 
 
 def all_losses(topology: Topology) -> dict[str, list[Loss]]:
-    """Return the losses of each keyspace that has any, except for caches, which no backup has."""
+    """Return the losses of each keyspace that has any, except for the caches that no backup has."""
     names = sorted({shard.keyspace for shard in topology.shards.values() if shard.losses} & topology.keyspaces.keys())
     return {
         name: losses_of(topology, name)
         for name in names
         if not (
-            is_scratch(topology.keyspace_documents[name].restored_from) or topology.keyspace_documents[name].is_cache
+            is_scratch(topology.keyspace_documents[name].restored_from) or topology.keyspace_documents[name].is_left_out
         )
     }
 

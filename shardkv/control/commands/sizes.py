@@ -46,7 +46,7 @@ def changed_limit(
             hint="Leave out --cache." if cache else "Also pass --no-cache, or cache=False in Python.",
         )
     evicts = limit.evicts and not limit.is_cache if when_full is None else when_full == "evict"
-    return SizeLimit(max_bytes, evicts=evicts or is_cache, is_cache=is_cache)
+    return SizeLimit(max_bytes, evicts=evicts or is_cache, is_cache=is_cache, has_owners=is_cache and limit.has_owners)
 
 
 def set_size(
@@ -61,6 +61,17 @@ def set_size(
         raise InvalidArgument(f"Keyspace {keyspace!r} is being created, restored or dropped.", hint="Retry after that.")
     document = topology.keyspace_documents[topology.keyspace(keyspace).name]
     limit = changed_limit(document.limit, max_bytes=max_bytes, when_full=when_full, cache=cache)
+    return _with_limit(topology, keyspace, limit)
+
+
+def mark_cache(topology: Topology, *, keyspace: str, has_owners: bool) -> MetaTxn:
+    """Record whether backups must have a cache; see shardkv/backup/caches.py. It changes no other keyspace."""
+    limit = topology.keyspace_documents[topology.keyspace(keyspace).name].limit
+    return _with_limit(topology, keyspace, limit and replace(limit, has_owners=has_owners and limit.is_cache))
+
+
+def _with_limit(topology: Topology, keyspace: str, limit: SizeLimit | None) -> MetaTxn:
+    document = topology.keyspace_documents[keyspace]
     builder = MetaTxnBuilder(topology)
     builder.require_unchanged(f"{KEYSPACES}{keyspace}")
     if limit != document.limit:

@@ -175,7 +175,7 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     when_full: WhenFull | None = None
     """refuse: writes beyond `max_bytes` raise `KeyspaceFull`. evict: keys that were not used recently are deleted."""
     cache: bool = False
-    """Whether it is a cache, which evicts, and which backups leave out."""
+    """Whether it is a cache, which evicts, and which backups leave out until it has a table, queue or log."""
     used_bytes: int | None = None
     """What counts towards `max_bytes`: its live keys and values; None while the size of any shard is unknown."""
     evicted_keys: int = 0

@@ -97,6 +97,23 @@ def test_a_standby_is_promoted_and_its_source_stops(s, capsys):
 
 
 @pytest.mark.long
+def test_a_cache_reaches_the_standby_once_it_has_a_queue(s, tmp_path):
+    def has_arrived():
+        s.catch_up()
+        return [each.cache for each in s.west.admin.keyspaces() if each.name == "cache"] == [True] and west.get("page")
+
+    s.east.admin.create_keyspace("cache", shards=1, max_bytes="1M", cache=True)
+    with s.east.client(keyspace="cache", timeout=60) as east, s.west.client(keyspace="cache", timeout=60) as west:
+        east.put("page", "cached")
+        assert not has_arrived()
+        east.queue("mail").put("hello")
+        until(has_arrived, timeout_s=60)
+        with following(s.west, tmp_path / "from-west"):
+            s.west.admin.switch_standby(s.east.admin)
+        assert west.queue("mail").take().payload == "hello"
+
+
+@pytest.mark.long
 def test_users_sizes_caches_and_keyspaces_follow(s):
     def sizes(admin):
         found = [each for each in admin.keyspaces() if each.state == "serving" and "standby-" not in each.name]

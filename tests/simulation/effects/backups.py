@@ -59,7 +59,7 @@ class Backups(Audit):
         documents = self.cluster.topology.keyspace_documents
         # An interrupted restore may have left a scratch keyspace.
         names = {name for name in self.cluster.topology.keyspaces if "scratch" not in documents[name].restored_from}
-        caches, backups = {name for name in names if documents[name].is_cache}, []
+        caches, backups = {name for name in names if documents[name].is_left_out}, []
         for chosen in None, [self.keyspace]:
             with self.slow_replica():
                 backups.append(self.admin.create_backup(PATH, keyspaces=chosen))

@@ -25,8 +25,8 @@ _BUGS = {
         "former-cache": ("The limit after", (sizes.changed_limit, " and not limit.is_cache", "")),
     },
     "backups": {
-        "cache": ("What a backup has", (cut.saved_keyspaces, " or each.is_cache", "")),
-        "evicting": ("What a backup has", (cut.saved_keyspaces, "each.is_cache", "each.evicts")),
+        "cache": ("What a backup has", (cut.saved_keyspaces, " or each.is_left_out", "")),
+        "evicting": ("What a backup has", (cut.saved_keyspaces, "each.is_left_out", "each.evicts")),
         "partial": ("The last backup", (create.create, "if not manifest.omitted", "if True")),
         "other-ttl": ("a restore of a prefix", (put_back.put_back, "abs_tol=SAME_TTL_S", "abs_tol=2000")),
         "users": ("The list of users", (restore._RestoreRun._restore_documents, "self.request.users", "False")),
