@@ -4,6 +4,7 @@ A lock is stored as a key. The program that creates the key holds the lock until
 The version of the key is the fencing number.
 
 Invariant: only the holder deletes or extends the key, because its writes require the version of its previous write.
+If the reply to an extension is lost, the holder reads that version: the value of an extension names its fencing number.
 
 Threads or tasks may share a lock object, so it remembers the acquisition of each. A call acts on the caller's own, even
 if that has expired. A caller without one, such as a thread that only extends the lock, acts on the latest. In a forked
@@ -26,16 +27,16 @@ lazy import asyncio
 
 from shardkv.base.units import DEFAULT_TIMEOUT_S, Ttl, plain_number, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
-from shardkv.layers.contexts import context_of
+from shardkv.layers.contexts import before_lease_ends, context_of
 from shardkv.locks.alarms import call_later
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.takers import LockReference
-from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
+from shardkv.locks.waiting import Face, LockWaiter, WantedLock, extension_mark, holder_value
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
-"""Of an automatic extension. It is long, because one with an unknown outcome loses the lock."""
+"""Of an automatic extension. A lock with a long TTL then has time for further tries."""
 
 log = logging.getLogger("shardkv.locks")
 
@@ -59,6 +60,8 @@ class _Acquisition:
         self.fence = fence
         self.version = fence
         """Version of the key after this holder's last write; 0: not held."""
+        self.is_in_doubt = False
+        """Whether an extension without a reply may have replaced that version, or may still do so."""
         self.mutex = mutex
         """Held during each write, because the next one needs its version."""
         self.released = False
@@ -191,24 +194,49 @@ class _Lock[Store: _Store[Any, Any, Any]]:
 
     def _extending(self, held: _Acquisition, ttl: float, timeout: dict[str, Any]) -> Calls[None]:
         """Implement `extend`. Requires `held.mutex`."""
-        with self._as_holder(held) as version:
+        with self._as_holder(held):
             started_at = time.monotonic()
-            put = partial(self._store.put, self.name, holder_value(self._store), ttl=ttl, if_version=version, **timeout)
-            held.version = yield put
-            held.until = started_at + ttl
+            put = partial(self._store.put, self.name, holder_value(self._store, held.fence), ttl=ttl, **timeout)
+            try:
+                held.version = yield from self._writing(held, put, timeout)
+            except BaseException:
+                held.is_in_doubt, held.until = True, min(held.until, started_at + ttl)
+                raise
+            held.is_in_doubt, held.until = False, started_at + ttl
+
+    def _writing(self, held: _Acquisition, write: Callable[..., Any], timeout: dict[str, Any]) -> Calls[Any]:
+        """Write with the holder's version, ahead of the client's other calls. Raises ConditionFailed."""
+        with before_lease_ends(held.until):
+            while True:
+                try:
+                    return (yield partial(write, if_version=held.version))
+                except ConditionFailed:
+                    if not (yield from self._catching_up(held, timeout)):
+                        raise
+
+    def _catching_up(self, held: _Acquisition, timeout: dict[str, Any]) -> Calls[bool]:
+        """Adopt the version of an extension that had no reply, and return whether there is one. Requires the mutex."""
+        if not (held.is_in_doubt and held.version):
+            return False
+        without_codec: Any = getattr(self._store, "_raw", self._store)
+        row = yield partial(without_codec.get, self.name, with_version=True, **timeout)
+        if row is None or row[1] == held.version or extension_mark(held.fence).encode() not in row[0]:
+            return False
+        held.version = row[1]
+        return True
 
     def _extending_if_due(self, held: _Acquisition) -> Calls[None]:
         """Implement an automatic extension. Requires `held.mutex`."""
         with self._in_background(held):
             if self._is_extension_due(held):
-                yield from self._extending(held, self.ttl, self._extension_timeout(held))
+                yield from self._extending(held, self.ttl, self._extension_timeout())
 
     def _releasing(self, held: _Acquisition) -> Calls[None]:
         """Implement `release`. Requires `held.mutex`."""
         held.released = True
         held.stop_extending()
-        with self._as_holder(held) as version:
-            yield partial(self._store.delete, self.name, if_version=version, **self._timeout)
+        with self._as_holder(held):
+            yield from self._writing(held, partial(self._store.delete, self.name, **self._timeout), self._timeout)
         held.version = 0
         if wakeups := context_of(self._store).lock_wakeups:
             wakeups.on_release(pack_text(self.name, "key"))
@@ -233,9 +261,9 @@ class _Lock[Store: _Store[Any, Any, Any]]:
     def _is_extension_due(self, held: _Acquisition) -> bool:
         return held.is_wanted and held.until - time.monotonic() < self.ttl * 0.7
 
-    def _extension_timeout(self, held: _Acquisition) -> dict[str, Any]:
-        left_s = max(held.until - time.monotonic(), self.ttl / 3)
-        return {"timeout": min(left_s, EXTEND_TIMEOUT_S)} if context_of(self._store).takes_timeouts else {}
+    def _extension_timeout(self) -> dict[str, Any]:
+        """It ends before an extension without a reply expires. It is fixed, so that extensions share their windows."""
+        return {"timeout": min(self.ttl * 2 / 3, EXTEND_TIMEOUT_S)} if context_of(self._store).takes_timeouts else {}
 
     @contextmanager
     def _in_background(self, held: _Acquisition) -> Iterator[None]:
@@ -339,8 +367,8 @@ class Lock(_Lock[_Store[int, object, float | None]]):
         """Raise LockLost unless this version of the key is the caller's."""
         held = self._acquisition()
         if version > held.version:
-            with held.mutex:  # it may be that of an extension whose answer is on its way
-                pass
+            with held.mutex:  # it may be that of an extension whose answer is on its way, or lost
+                make_calls(self._catching_up(held, self._timeout))
         self._require_version(held, version)
 
     def extend(self, ttl: Ttl | None = None) -> None:
@@ -379,11 +407,9 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     def _start_extending(self, held: _Acquisition) -> None:
         async def extend() -> None:
-            pause_s: float | None = 0.0
-            while pause_s is not None:
-                await asyncio.sleep(pause_s)
-                pause_s = await step(held) if (step := weak_step()) else _abandoned(label, held)
+            while (pause_s := await step(held) if (step := weak_step()) else _abandoned(label, held)) is not None:
                 del step
+                await asyncio.sleep(pause_s)
 
         def start() -> None:
             held.stop_extending = loop.create_task(extend()).cancel
@@ -416,8 +442,8 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
         """Raise LockLost unless this version of the key is the caller's."""
         held = self._acquisition()
         if version > held.version:
-            async with held.mutex:  # it may be that of an extension whose answer is on its way
-                pass
+            async with held.mutex:  # it may be that of an extension whose answer is on its way, or lost
+                await await_calls(self._catching_up(held, self._timeout))
         self._require_version(held, version)
 
     async def extend(self, ttl: Ttl | None = None) -> None:

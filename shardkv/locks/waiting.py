@@ -50,7 +50,7 @@ LONG_WAIT_S = 10.0
 
 log = logging.getLogger("shardkv.locks")
 
-_HOLDER = re.compile(r'"?(.{0,300} pid \d+)"?', re.DOTALL)
+_HOLDER = re.compile(r'"?(?:.{0,2}fence \d+, )?(.{0,300} pid \d+)"?', re.DOTALL)
 """Finds `holder_value` in a value of any codec. Other values are not for messages."""
 _WATCH_ERRORS = ShardKVError, UnicodeError
 """After these a waiter polls. With `decode_responses`, a name that is not text cannot be decoded."""
@@ -259,6 +259,11 @@ class _Sleep:
         self._until = time.monotonic() + ttl
 
 
-def holder_value(store: object = None) -> str:
-    """Return the value of a lock's key, which tells users who holds the lock."""
-    return LockValue(signature(context_of(store).client_name))
+def holder_value(store: object = None, fence: int = 0) -> str:
+    """Return the value of a lock's key, which tells users who holds the lock. `fence`: for an extension."""
+    return LockValue((extension_mark(fence) if fence else "") + signature(context_of(store).client_name))
+
+
+def extension_mark(fence: int) -> str:
+    """Return the text that only the extensions of one acquisition write. No codec escapes it."""
+    return f"fence {fence}, "

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv import AsyncClient, InvalidArgument, LockHeld, LockLost
+from shardkv import AsyncClient, InvalidArgument, LockHeld, LockLost, OutcomeUnknown
 from shardkv.locks import waiting
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in, parametrize_form
@@ -146,7 +146,8 @@ def test_a_long_waiter_logs_the_holder_but_no_other_value(db, caplog, monkeypatc
 def test_the_holder_is_logged_with_any_codec(shared_cluster, caplog, monkeypatch, codec):
     monkeypatch.setattr(waiting, "LONG_WAIT_S", 0)
     with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), codec=codec) as db:
-        db.lock("l", ttl=600).acquire()
+        (lock := db.lock("l", ttl=600)).acquire()
+        lock.extend()
         while not caplog.text:
             with pytest.raises(LockHeld):
                 db.lock("l", ttl=600, wait=0.05).acquire()
@@ -331,3 +332,59 @@ def test_a_write_may_overtake_the_answer_to_an_extension(db, monkeypatch):
         written.wait()
         db.transact(function)
     assert db.get("report") == b"saved"
+
+
+def extend_without_a_reply(db, lock, monkeypatch, ttl=None):
+    def put_without_a_reply(*arguments, put=db.put, **options):
+        put(*arguments, **options)
+        raise OutcomeUnknown("The reply is lost.")
+
+    with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown):
+        patch.setattr(db, "put", put_without_a_reply)
+        lock.extend(ttl)
+
+
+NEXT_STEPS = {
+    "extend": lambda db, lock: lock.extend(),
+    "release": lambda db, lock: lock.release(),
+    "write": lambda db, lock: db.transact(save, lock, "text"),
+}
+
+
+@pytest.mark.parametrize("step", NEXT_STEPS)
+def test_a_holder_recognizes_its_extensions_whose_replies_were_lost(db, monkeypatch, step):
+    with db.lock("l", ttl=600) as lock:
+        for _ in range(2):
+            extend_without_a_reply(db, lock, monkeypatch)
+        NEXT_STEPS[step](db, lock)
+    assert not db.exists("l")
+
+
+@pytest.mark.parametrize("step", NEXT_STEPS)
+def test_a_holder_does_not_take_the_extension_of_its_successor_for_its_own(db, monkeypatch, step):
+    lock, successor = db.lock("l", ttl=600), db.lock("l", ttl=600)
+    lock.acquire()
+    extend_without_a_reply(db, lock, monkeypatch)
+    db.delete("l")  # as if it had expired
+    successor.acquire()
+    successor.extend()
+    with pytest.raises(LockLost):
+        NEXT_STEPS[step](db, lock)
+    successor.release()
+
+
+def test_an_extension_without_a_reply_may_have_shortened_the_lock(db, monkeypatch):
+    (lock := db.lock("l", ttl=600)).acquire()
+    extend_without_a_reply(db, lock, monkeypatch, ttl=0.01)
+    until(lambda: not db.exists("l"))
+    with pytest.raises(LockLost):
+        lock.check()
+
+
+@pytest.mark.parametrize("codec", ["json", "msgpack", SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)])
+def test_an_extension_is_recognized_with_any_codec(shared_cluster, monkeypatch, codec):
+    options = {"keyspace": shared_cluster.new_keyspace(shards=1), "codec": codec, "decode_responses": True}
+    with shared_cluster.client(**options) as db:
+        with db.lock("l", ttl=600) as lock:
+            extend_without_a_reply(db, lock, monkeypatch)
+        assert not db.exists("l")

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from itertools import count
 
-from shardkv import LockHeld, LockLost
+from shardkv import LockHeld, LockLost, OutcomeUnknown
 from tests.simulation.workloads.ledger import TIMEOUT_S
 from tests.simulation.workloads.programs import Program
 from tests.simulation.workloads.queue_rounds import _all_of, unwrapped
@@ -34,6 +34,7 @@ class LockLedger(Solo):
             self._hold,
             self._outlive,
             self._get_a_late_answer,
+            self._miss_an_answer,
             self._keep_extending,
             self._wait_in_line,
         ]
@@ -124,6 +125,17 @@ class LockLedger(Solo):
                 with refused(LockLost, "The check of a lock that its node has let expire"):
                     unwrapped(lock).check()
             self.start_over()
+
+    async def _miss_an_answer(self):
+        """A holder keeps its lock although an extension has timed out."""
+        lock = await self._acquire(timeout=1)
+        with suppress(OutcomeUnknown), network.late_answers(self.cluster.machines, 1.5):
+            await lock.extend()
+        await asyncio.sleep(1.5)  # until its connections are quick again
+        if rng.random() < 0.5:
+            await self._write_under(lock, is_held=True)
+        await lock.release()
+        await self.check_everything()
 
     async def _keep_extending(self):
         started_at = scheduler.peek()
