@@ -32,6 +32,9 @@ For example, `queue:{mail}:wait:now:ff:06651728988000:066517289880003f9a01c2d7` 
 
 Invariant: a job has exactly one of the keys that are marked `job`, from its put until it is finished or purged.
 
+Invariant: only the job that `unique:DIGEST` names has that unique key in its header. The put that takes the key from a
+dead letter also rewrites the letter. So whoever removes a job, in any release, may delete the row of its key.
+
 Ready jobs have their own range so that no clock can hide them. A delayed job that is due joins them before the next
 take. One watch covers both ranges. The lease is a separate key so that the node's clock ends it, and so that a renewal
 leaves the job's version alone. The node takes a job without changing its value, so that does not count the attempt yet.
@@ -92,7 +95,7 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ended_leases: int = 0
     """Those of them whose lease has ended, while its worker had other jobs too."""
     unique: str = ""
-    """The key with which it was put, if any."""
+    """The key with which it was put, if any, until a newer job takes it from its dead letter."""
     unique_while_waiting: str = ""
     """The same with `unique_while="waiting"`. Any rewrite of the job clears it, since the job has been taken then."""
     trace: str = ""

@@ -225,6 +225,12 @@ def revive(keys: QueueKeys, job: StoredJob, now_us: int) -> JobChange:
     return _wait_again(keys, job, header, 0, now_us)
 
 
+def give_up_key(letter: StoredJob) -> JobChange:
+    """Take its unique key from a dead letter, in the write that gives the key to a new job."""
+    value = encode_job(replace(letter.header, unique=""), letter.inline)
+    return JobChange(versions={letter.key: letter.version}, puts=[(letter.key, value)])
+
+
 def reclaim(keys: QueueKeys, job: StoredJob, policy: RetryPolicy, now_us: int) -> JobChange:
     """Take a running job from its worker, if the node finds that the lease has ended."""
     if keys.company_of(job.key) == TOGETHER and policy.excuses(job.header):

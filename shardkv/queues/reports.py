@@ -52,7 +52,7 @@ class JobInfo[Payload = Any]:
         self.error: str = job.header.error
         """The error of a dead letter. For other jobs: the first line of their last error, if they have failed."""
         self.unique: str | None = job.header.unique or job.header.unique_while_waiting or None
-        """The unique key with which it was put, if any."""
+        """The unique key with which it was put, if any, unless a newer job has taken that."""
         self.cursor: str = job.key.removeprefix(keys.prefix).decode(errors="replace")
         """Pass this to `jobs` as `after`, to list the jobs that follow."""
         self._payload = payload

@@ -104,7 +104,7 @@ def list_queues(target: ClientOptions, names: tuple[str, ...]) -> None:
 @click.option("--delay", type=SECONDS, default=0, metavar="SECONDS", help="Make the job ready after this many seconds.")
 @click.option("--priority", type=click.IntRange(0, PRIORITY_MAX), default=0, help="Higher ones are taken first.")
 @click.option(
-    "--unique", type=TEXT_KEY, metavar="KEY", help="If a job with this key exists, print its id and add none."
+    "--unique", type=TEXT_KEY, metavar="KEY", help="If a job with this key waits or runs, print its id and add none."
 )
 @key_options
 @json_option("Print the id as a JSON object.")

@@ -8,6 +8,7 @@ Stored format 1. QUEUE is percent-encoded as in the keys of the queue, so that b
 
 The job of such a task has ID as its unique key. The commit that puts it also deletes `upload`, and requires that key.
 `upload` is never created twice. So once it is absent, and after that the job is absent too, no job can need the parts.
+A dead letter keeps its unique key, and so its parts, because no other put has that ID.
 
 Invariant: the parts of a task are deleted only on that proof. They have no TTL, since a task may wait for any time.
 """

@@ -15,13 +15,13 @@ from shardkv.queues.aio.lookups import AsyncQueueLookups
 from shardkv.queues.aio.store import AsyncQueueStore, new_jobs
 from shardkv.queues.aio.unique import holder_for_put, id_of
 from shardkv.queues.arguments import UniqueWhile, check_unique_while, to_id
-from shardkv.queues.format import QueueKeys
+from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.job_changes import JobChange
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 
 class _OwnJobs(dict[tuple[str, str], list[bytes]]):
-    """By queue and id: the keys of the jobs that an attempt has put. Empty for those that it has cancelled."""
+    """By queue and id: the keys of the jobs that an attempt has put or rewritten. Empty once it has cancelled one."""
 
 
 class AsyncTransactionQueue[Payload = Any]:
@@ -58,7 +58,7 @@ class AsyncTransactionQueue[Payload = Any]:
     async def put_unique(
         self, payload: Payload, *, unique: str, delay: Ttl = 0, priority: int = 0, unique_while: UniqueWhile = "exists"
     ) -> str:
-        """Like `put`, but if a job holds the key `unique`, return its id and add none. Unlike `put`, it reads."""
+        """Like `put`, but if a job with the key `unique` waits or runs, return its id and add none. It reads."""
         check_unique_while(unique_while, unique)
         key = self._keys.unique_key(unique, unique_while)
         create = partial(
@@ -76,9 +76,18 @@ class AsyncTransactionQueue[Payload = Any]:
     async def _put_unique(
         self, tx: AsyncRawTransaction, key: bytes, scope: UniqueWhile, create: Callable[[], dict[str, JobChange]]
     ) -> str:
-        holder = await holder_for_put(tx, self._outside.db, self._keys, await tx.get(key), scope)
-        changes = create()  # after the read, so that its time is later than that of every commit that it has seen
+        row = await tx.get(key)
+        holder = await holder_for_put(tx, self._keys, row, scope)
+        letter = await self._dead_letter(tx, row) if row and not holder and scope == "exists" else None
+        changes = create()  # after the reads, so that its time is later than that of every commit that it has seen
+        if letter is not None:
+            tx.put_many(dict(job_changes.give_up_key(letter).puts))
+            self._own_jobs[self.name, letter.id.decode()] = [letter.key, self._keys.payloads + letter.id]
         return holder or self._buffer(tx, changes)[0]
+
+    async def _dead_letter(self, tx: AsyncRawTransaction, id: bytes) -> StoredJob | None:
+        value = await tx.get(key := self._keys.dead + id)
+        return None if value is None else self._keys.read(key, value, 0)
 
     def _buffer(self, tx: AsyncRawTransaction, changes: dict[str, JobChange]) -> list[str]:
         with tx._step_lock:

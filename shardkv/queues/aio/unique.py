@@ -1,12 +1,8 @@
 """Finds the job that has taken a unique key, through a client or in a transaction."""
 
-import logging
-
-from shardkv.layers.aio import AsyncRawReader, AsyncRawStore
+from shardkv.layers.aio import AsyncRawReader
 from shardkv.queues.arguments import UniqueWhile
 from shardkv.queues.format import ID_LENGTH, QueueKeys
-
-log = logging.getLogger("shardkv.queues")
 
 
 async def has_unique_job(db: AsyncRawReader, keys: QueueKeys, id: bytes) -> bool:
@@ -38,25 +34,14 @@ async def id_of(db: AsyncRawReader, keys: QueueKeys, unique: str) -> bytes | Non
 
 
 async def holder_for_put(
-    reader: AsyncRawReader,
-    db: AsyncRawStore,
-    keys: QueueKeys,
-    row: bytes | None,
-    scope: UniqueWhile,
-    *,
-    may_load: bool = False,
+    db: AsyncRawReader, keys: QueueKeys, row: bytes | None, scope: UniqueWhile, *, may_load: bool = False
 ) -> str | None:
-    """Like `holder_of`, but warn if that job is a dead letter. `may_load`: load its payload, which saves a request."""
-    if row is not None and scope == "exists" and may_load:
-        found = await reader.get_many([keys.payloads + row, keys.dead + row])
-        holder = None if found[keys.payloads + row] is None else row
-        has_died = found[keys.dead + row] is not None
-    else:
-        holder = await holder_of(reader, keys, row, scope)
-        has_died = holder is not None and scope == "exists" and await is_dead(db, keys, holder)
-    if holder is None:
-        return None
-    if has_died:
-        hint = "The job with this unique key is a dead letter. Retry or purge it, or put with unique_while='waiting'."
-        log.warning("put_added_no_job queue=%r job=%s hint=%r", keys.name, holder.decode(), hint)
-    return holder.decode()
+    """Like `holder_of`, but a dead letter does not count. `may_load`: load the payload, which saves a request."""
+    if row is not None and scope == "exists":
+        if may_load:
+            found = await db.get_many([keys.dead + row, keys.payloads + row])
+            return row.decode() if found[keys.dead + row] is None and found[keys.payloads + row] is not None else None
+        if await is_dead(db, keys, row):  # first, or a letter that is just being purged would seem alive
+            return None
+    holder = await holder_of(db, keys, row, scope)
+    return None if holder is None else holder.decode()

@@ -23,7 +23,7 @@ from typing import Any
 
 from shardkv.base.outages import OutagePolicy, is_outage
 from shardkv.base.retrying import next_pause_s
-from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
+from shardkv.errors import ConditionFailed, InvalidArgument, LeaseLost, ShardKVError
 from shardkv.queues.aio.background import AsyncWakeup, in_new_context, is_cancellation, spawn
 from shardkv.queues.aio.handlers import AsyncHandlerResults
 from shardkv.queues.aio.job import AsyncQueueJob
@@ -335,6 +335,10 @@ class AsyncQueueWorker:
             for queue, schedule in self._schedules:
                 if due_at[queue, schedule] <= time.monotonic():
                     put = partial(queue.put_periodic, schedule)
-                    wait_s = await self._through_outages(put, "schedule", lambda: self._is_stopping)
+                    try:
+                        wait_s = await self._through_outages(put, "schedule", lambda: self._is_stopping)
+                    except ConditionFailed as problem:  # like a failed job, it must not stop the other jobs
+                        log.error("schedule_failed queue=%r reason=%s", queue.name, problem)
+                        wait_s = CLOCK_CHECK_S
                     due_at[queue, schedule] = time.monotonic() + min(wait_s or 0, CLOCK_CHECK_S)
             await self._scheduler.wait(min(due_at.values()) - time.monotonic())

@@ -1,9 +1,8 @@
 """Generated from queues/aio/schedules.py by `python -m tests.make_client`: change that file."""
 
-import logging
 import os
 
-from shardkv.errors import KeyspaceFull
+from shardkv.errors import ConditionFailed, KeyspaceFull
 from shardkv.queues.blocking.store import QueueStore, wall_us
 from shardkv.queues.blocking.unique import has_unique_job, is_dead
 from shardkv.queues.format import ScheduleNotes, decode_notes, decode_period, encode_notes, encode_period
@@ -12,8 +11,6 @@ from shardkv.queues.periodic import Periodic
 from shardkv.value_codec import CheckedCodec
 
 CLOCK_AHEAD_S = 600
-
-log = logging.getLogger("shardkv.queues")
 
 
 class _OwnSchedules(dict[tuple[str, str], tuple[str, int]]):
@@ -48,8 +45,12 @@ def put_periodic(store: QueueStore, periodic: Periodic, codec: CheckedCodec | No
                 raise
             break  # the notes can wait
     if (ahead_s := (last_us - wall_us()) / 1e6) > CLOCK_AHEAD_S:
-        hint = "A worker's clock was ahead. Delete this key to restart the schedule."
-        log.warning("schedule_is_ahead key=%r seconds=%d hint=%r", key, ahead_s, hint)
+        raise ConditionFailed(
+            f"The schedule {periodic.name!r} of the queue {store.keys.name!r} is {ahead_s:.0f} seconds ahead of this "
+            "clock, so it adds no job until then.",
+            detail={"key": key},
+            hint=f"Correct the clocks of the workers. If one was ahead, delete the key {key.decode()}.",
+        )
     return max(0, periodic._next_after(now_us) - wall_us()) / 1e6
 
 

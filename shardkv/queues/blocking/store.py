@@ -11,7 +11,7 @@ from shardkv.layers.blocking import RawStore
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, UniqueWhile, to_list
 from shardkv.queues.blocking.unique import holder_for_put
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, queue_of
-from shardkv.queues.job_changes import JobChange, in_writes, put_jobs
+from shardkv.queues.job_changes import JobChange, give_up_key, in_writes, put_jobs
 from shardkv.queues.payloads import StoredPayload
 from shardkv.value_codec import CheckedCodec
 from shardkv.write_batch import WriteBatch
@@ -115,13 +115,23 @@ class QueueStore:
         required = [key for change in changes for key, version in change.versions.items() if version]
         return {key for key, value in (self.db.get_many(required)).items() if value is None}
 
+    def change_each(self, jobs: Sequence[StoredJob], change: Callable[[StoredJob], JobChange]) -> int:
+        """Change each of these jobs that keeps its key, even if another caller rewrites it. Returns their number."""
+        total = 0
+        while jobs:
+            outdated = self.apply_each([change(job) for job in jobs])
+            total += len(jobs) - len(outdated)
+            rewritten = self.db.get_many(outdated) if outdated else {}
+            jobs = self.jobs_at([key for key, value in rewritten.items() if value is not None])
+        return total
+
     def change_all(
         self, prefix: bytes, change: Callable[[StoredJob], JobChange], on_progress: Callable[[int], object] | None
     ) -> int:
-        """Change each job with this prefix that no other caller changes first. Returns their number."""
+        """Change each job with this prefix that no other caller moves first. Returns their number."""
         total, start = 0, prefix
         while jobs := self.jobs(prefix, start=start, limit=JOBS_PER_WRITE_MAX):
-            total += len(jobs) - len(self.apply_each([change(job) for job in jobs]))
+            total += self.change_each(jobs, change)
             start = jobs[-1].key + b"\0"
             if on_progress is not None:
                 on_progress(total)
@@ -159,15 +169,22 @@ class QueueStore:
         return {key: ttls.get(keys.lease_key(key)) for key in running}
 
     def put_unique(self, id: str, change: JobChange, unique: str, scope: UniqueWhile) -> str:
-        """Add a new job, unless another one holds its unique key. Returns the id of the one or the other."""
+        """Add a new job, unless a live one holds its unique key. Returns the id of the one or the other."""
         key = self.keys.unique_key(unique, scope)
         change.versions[key] = 0
         is_small = sum(len(value) for _, value in change.puts) <= SMALL_JOB_BYTES
-        while not self.try_apply([change]):
+        changes = [change]
+        while not self.try_apply(changes):
             row, change.versions[key] = self.db.get(key, with_version=True) or (None, 0)
-            if holder := holder_for_put(self.db, self.db, self.keys, row, scope, may_load=is_small):
+            if holder := holder_for_put(self.db, self.keys, row, scope, may_load=is_small):
                 return holder
+            changes = [change, self._displace(row)] if row is not None and scope == "exists" else [change]
         return id
+
+    def _displace(self, id: bytes) -> JobChange:
+        """Return the change that takes the unique key from a job. It fails unless that job is dead or removed."""
+        letters = self.jobs_at([self.keys.dead + id])
+        return give_up_key(letters[0]) if letters else JobChange(versions={self.keys.payloads + id: 0})
 
     def drop_waiting_rows(self, jobs: Sequence[StoredJob]) -> None:
         """Delete the rows of `unique_while="waiting"` that still name these jobs, which were just taken."""

@@ -14,13 +14,13 @@ from shardkv.queues.blocking.job import QueueJob, require_job_of
 from shardkv.queues.blocking.lookups import QueueLookups
 from shardkv.queues.blocking.store import QueueStore, new_jobs
 from shardkv.queues.blocking.unique import holder_for_put, id_of
-from shardkv.queues.format import QueueKeys
+from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.job_changes import JobChange
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 
 class _OwnJobs(dict[tuple[str, str], list[bytes]]):
-    """By queue and id: the keys of the jobs that an attempt has put. Empty for those that it has cancelled."""
+    """By queue and id: the keys of the jobs that an attempt has put or rewritten. Empty once it has cancelled one."""
 
 
 class TransactionQueue[Payload = Any]:
@@ -54,7 +54,7 @@ class TransactionQueue[Payload = Any]:
     def put_unique(
         self, payload: Payload, *, unique: str, delay: Ttl = 0, priority: int = 0, unique_while: UniqueWhile = "exists"
     ) -> str:
-        """Like `put`, but if a job holds the key `unique`, return its id and add none. Unlike `put`, it reads."""
+        """Like `put`, but if a job with the key `unique` waits or runs, return its id and add none. It reads."""
         check_unique_while(unique_while, unique)
         key = self._keys.unique_key(unique, unique_while)
         create = partial(
@@ -72,9 +72,18 @@ class TransactionQueue[Payload = Any]:
     def _put_unique(
         self, tx: RawTransaction, key: bytes, scope: UniqueWhile, create: Callable[[], dict[str, JobChange]]
     ) -> str:
-        holder = holder_for_put(tx, self._outside.db, self._keys, tx.get(key), scope)
-        changes = create()  # after the read, so that its time is later than that of every commit that it has seen
+        row = tx.get(key)
+        holder = holder_for_put(tx, self._keys, row, scope)
+        letter = self._dead_letter(tx, row) if row and not holder and scope == "exists" else None
+        changes = create()  # after the reads, so that its time is later than that of every commit that it has seen
+        if letter is not None:
+            tx.put_many(dict(job_changes.give_up_key(letter).puts))
+            self._own_jobs[self.name, letter.id.decode()] = [letter.key, self._keys.payloads + letter.id]
         return holder or self._buffer(tx, changes)[0]
+
+    def _dead_letter(self, tx: RawTransaction, id: bytes) -> StoredJob | None:
+        value = tx.get(key := self._keys.dead + id)
+        return None if value is None else self._keys.read(key, value, 0)
 
     def _buffer(self, tx: RawTransaction, changes: dict[str, JobChange]) -> list[str]:
         with tx._step_lock:

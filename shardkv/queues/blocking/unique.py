@@ -1,12 +1,8 @@
 """Generated from queues/aio/unique.py by `python -m tests.make_client`: change that file."""
 
-import logging
-
-from shardkv.layers.blocking import RawReader, RawStore
+from shardkv.layers.blocking import RawReader
 from shardkv.queues.arguments import UniqueWhile
 from shardkv.queues.format import ID_LENGTH, QueueKeys
-
-log = logging.getLogger("shardkv.queues")
 
 
 def has_unique_job(db: RawReader, keys: QueueKeys, id: bytes) -> bool:
@@ -38,25 +34,14 @@ def id_of(db: RawReader, keys: QueueKeys, unique: str) -> bytes | None:
 
 
 def holder_for_put(
-    reader: RawReader,
-    db: RawStore,
-    keys: QueueKeys,
-    row: bytes | None,
-    scope: UniqueWhile,
-    *,
-    may_load: bool = False,
+    db: RawReader, keys: QueueKeys, row: bytes | None, scope: UniqueWhile, *, may_load: bool = False
 ) -> str | None:
-    """Like `holder_of`, but warn if that job is a dead letter. `may_load`: load its payload, which saves a request."""
-    if row is not None and scope == "exists" and may_load:
-        found = reader.get_many([keys.payloads + row, keys.dead + row])
-        holder = None if found[keys.payloads + row] is None else row
-        has_died = found[keys.dead + row] is not None
-    else:
-        holder = holder_of(reader, keys, row, scope)
-        has_died = holder is not None and scope == "exists" and is_dead(db, keys, holder)
-    if holder is None:
-        return None
-    if has_died:
-        hint = "The job with this unique key is a dead letter. Retry or purge it, or put with unique_while='waiting'."
-        log.warning("put_added_no_job queue=%r job=%s hint=%r", keys.name, holder.decode(), hint)
-    return holder.decode()
+    """Like `holder_of`, but a dead letter does not count. `may_load`: load the payload, which saves a request."""
+    if row is not None and scope == "exists":
+        if may_load:
+            found = db.get_many([keys.dead + row, keys.payloads + row])
+            return row.decode() if found[keys.dead + row] is None and found[keys.payloads + row] is not None else None
+        if is_dead(db, keys, row):  # first, or a letter that is just being purged would seem alive
+            return None
+    holder = holder_of(db, keys, row, scope)
+    return None if holder is None else holder.decode()

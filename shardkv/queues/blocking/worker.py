@@ -13,7 +13,7 @@ from typing import Any
 
 from shardkv.base.outages import OutagePolicy, is_outage
 from shardkv.base.retrying import next_pause_s
-from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
+from shardkv.errors import ConditionFailed, InvalidArgument, LeaseLost, ShardKVError
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.blocking.background import Wakeup, in_new_context, is_cancellation, spawn
 from shardkv.queues.blocking.handlers import HandlerResults
@@ -317,6 +317,10 @@ class QueueWorker:
             for queue, schedule in self._schedules:
                 if due_at[queue, schedule] <= time.monotonic():
                     put = partial(queue.put_periodic, schedule)
-                    wait_s = self._through_outages(put, "schedule", lambda: self._is_stopping)
+                    try:
+                        wait_s = self._through_outages(put, "schedule", lambda: self._is_stopping)
+                    except ConditionFailed as problem:  # like a failed job, it must not stop the other jobs
+                        log.error("schedule_failed queue=%r reason=%s", queue.name, problem)
+                        wait_s = CLOCK_CHECK_S
                     due_at[queue, schedule] = time.monotonic() + min(wait_s or 0, CLOCK_CHECK_S)
             self._scheduler.wait(min(due_at.values()) - time.monotonic())

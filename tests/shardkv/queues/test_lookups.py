@@ -97,7 +97,7 @@ def test_a_unique_key_adds_no_second_job_while_the_first_exists(db):
     job = queue.take()
     assert (job.payload, put_again(), queue.find(id).unique) == ("first", {id}, "order 7")
     job.fail("no")
-    assert (put_again(), queue.purge_dead()) == ({id}, 1)
+    assert (queue.id_of("order 7"), queue.purge_dead()) == (id, 1)
     assert queue.id_of("order 7") is None
     (second,) = put_again()
     with queue.take() as job:

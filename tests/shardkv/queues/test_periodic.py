@@ -2,12 +2,14 @@
 
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
 import pytest
 
-from shardkv import InvalidArgument, Periodic
+from shardkv import ConditionFailed, InvalidArgument, Periodic
+from tests.worlds.waiting import until
 
 pytestmark = pytest.mark.both_forms
 
@@ -105,11 +107,23 @@ def test_a_put_returns_although_each_write_takes_longer_than_a_period(engine, se
     assert periods(queue) == [101]
 
 
-def test_a_schedule_that_a_wrong_clock_has_advanced_says_what_to_delete(engine, set_clock, caplog):
-    for now in 10**6, 0:
-        set_clock(now)
-        engine.queue("q").put_periodic(Periodic("tick", every=60))
-    assert "schedule_is_ahead key=b'queue:{q}:period:tick'" in caplog.text
+@pytest.mark.blocking_only
+def test_a_schedule_that_a_wrong_clock_has_advanced_fails_but_stops_no_worker(engine, set_clock, caplog):
+    def handle(job):
+        until(lambda: "schedule_failed" in caplog.text)
+        stop.set()
+
+    queue, periodic, stop = engine.queue("q"), Periodic("tick", every=60), threading.Event()
+    set_clock(10**6)
+    queue.put_periodic(periodic)
+    set_clock(0)
+    with pytest.raises(ConditionFailed, match=r"delete the key queue:\{q\}:period:tick"):
+        queue.put_periodic(periodic)
+    queue.put("job")
+    queue.work(handle, periodic=[periodic], stop=stop)
+    assert stop.is_set()
+    engine.delete("queue:{q}:period:tick")
+    assert queue.put_periodic(periodic) <= 60
 
 
 def test_cron_names_its_extra():

@@ -75,14 +75,75 @@ def test_a_swallowed_put_takes_three_requests_unless_that_would_load_a_large_pay
         assert (db.queue("q").put(payload, unique=payload[0]), calls) == (id, {"write": 1, "get": 1, **lookups})
 
 
-def test_a_put_that_a_dead_letter_swallows_is_logged(db, caplog):
-    queue = db.queue("q")
-    id = queue.put(1, unique="ann")
-    assert queue.put(2, unique="ann") == id and not caplog.text
+PUTS = {
+    "small": lambda db: db.queue("q").put("new", unique="ann"),
+    "large": lambda db: db.queue("q").put("new" * 10_000, unique="ann"),
+    "transaction": lambda db: db.transact(lambda tx: tx.queue("q").put_unique("new", unique="ann")),
+}
+LETTER_ENDINGS = {
+    "purge": lambda queue, id: queue.purge_dead(),
+    "cancel": lambda queue, id: queue.cancel(id),
+    "retry and finish": lambda queue, id: (queue.retry_dead([id]), queue.take().finish()),
+}
+
+
+def dead_letter(queue):
+    id = queue.put("old", unique="ann", priority=1)
     queue.take().fail("no", retry=False)
-    assert queue.put(3, unique="ann") == db.transact(lambda tx: tx.queue("q").put_unique(4, unique="ann")) == id
-    assert caplog.text.count(f"put_added_no_job queue='q' job={id}") == 2
-    assert put(queue, 5) != id
+    return id
+
+
+@pytest.mark.parametrize("ending", LETTER_ENDINGS)
+@pytest.mark.parametrize("way", PUTS)
+def test_a_put_takes_the_key_from_a_dead_letter_for_good(db, way, ending):
+    old = dead_letter(queue := db.queue("q"))
+    assert queue.id_of("ann") == old
+    new = PUTS[way](db)
+    assert old != new == PUTS[way](db) and numbers(queue) == (1, 0, 0, 1)
+    letter = queue.find(old)
+    assert (letter.payload, letter.error, letter.unique) == ("old", "no", None)
+    LETTER_ENDINGS[ending](queue, old)
+    assert queue.id_of("ann") == PUTS[way](db) == new and numbers(queue) == (1, 0, 0, 0)
+    queue.take().finish()
+    assert db.count() == 0
+
+
+@pytest.mark.parametrize("way", PUTS)
+def test_a_retried_letter_has_its_key_if_no_put_has_taken_it(db, way):
+    old = dead_letter(db.queue("q"))
+    db.queue("q").retry_dead()
+    assert PUTS[way](db) == old
+
+
+def before_the_next_call(monkeypatch, name, rival):
+    def call(*arguments):
+        monkeypatch.undo()
+        rival()
+        return getattr(QueueStore, name)(*arguments)
+
+    monkeypatch.setattr(QueueStore, name, call)
+
+
+@pytest.mark.blocking_only
+def test_a_letter_that_is_retried_during_a_put_keeps_its_key(engine, monkeypatch):
+    old = dead_letter(queue := engine.queue("q"))
+    before_the_next_call(monkeypatch, "jobs_at", queue.retry_dead)
+    assert queue.put("new", unique="ann") == old and numbers(queue) == (1, 0, 0, 0)
+
+
+@pytest.mark.blocking_only
+def test_a_letter_that_loses_its_key_during_a_purge_is_purged(engine, monkeypatch):
+    dead_letter(queue := engine.queue("q"))
+    before_the_next_call(monkeypatch, "apply_each", lambda: queue.put("new", unique="ann"))
+    assert queue.purge_dead() == 1 and queue.find(queue.id_of("ann")).payload == "new"
+
+
+def test_a_transaction_replaces_a_dead_letter(db):
+    old = dead_letter(queue := db.queue("q"))
+    new, _ = db.transact(lambda tx: (tx.queue("q").put_unique("new", unique="ann"), tx.queue("q").cancel(old)))
+    assert queue.id_of("ann") == new and numbers(queue) == (1, 0, 0, 0)
+    queue.take().finish()
+    assert db.count() == 0
 
 
 @pytest.mark.parametrize("options", [{"unique": "a", "unique_while": "running"}, {"unique_while": "waiting"}])

@@ -98,8 +98,18 @@ class QueueLedger(Solo):
         key, payload, delay, started_at = rng.choice("ab"), self._payload(), rng.choice(DELAYS_S), time.time()
         owner = next((job.id for job in self._jobs.values() if job.unique == key), None)
         equal(await result_of(self._queue.id_of(key)), owner, f"The job with the key {key}")
-        id = await result_of(self._queue.put(payload, unique=key, delay=delay))
-        require(id == owner if owner else id not in self._gone, f"A put with the key {key} of {owner} returns {id}.")
+        if owner and self._jobs[owner].state == "dead":
+            self._jobs[owner].unique, owner = None, None
+
+        async def function(tx):
+            return await result_of(unwrapped(tx).queue(self._name).put_unique(payload, unique=key, delay=delay))
+
+        if rng.random() < 0.3:
+            id = await self.db.transact(function)
+        else:
+            id = await result_of(self._queue.put(payload, unique=key, delay=delay))
+        is_right = id == owner if owner else id not in (*self._gone, *self._jobs)
+        require(is_right, f"A put with the key {key} of {owner} returns {id}.")
         self._jobs.setdefault(id, _Job(id, payload, 0, (started_at + delay, time.time() + delay), unique=key))
 
     async def _put_unique_while_waiting(self):
@@ -172,15 +182,16 @@ class QueueLedger(Solo):
         main = self._queue, self._name, self._jobs
         await self.start_over()
         await result_of(self._queue.purge_waiting())
-        id = await result_of(self._queue.put("doomed"))
-        self._jobs = {id: (job := _Job(id, "doomed", 0, (0, time.time())))}
+        id = await result_of(self._queue.put("doomed", unique="a"))
+        self._jobs = {id: (job := _Job(id, "doomed", 0, (0, time.time()), unique="a"))}
         while job.error is None:
             await self._take()
             held, job.held = job.held, None
             await self._fail(job, held)
             await self._find(id)
             scheduler.current().clock.offset_s += 10_000
-        await self._end_dead_letters()
+        for step in self._put_unique, self._end_dead_letters, self._put_unique:
+            await step()
         await self._find(id)
         self._queue, self._name, self._jobs = main
 
