@@ -4,6 +4,7 @@ Errors about a stored record name its key, and quote none of its other values: t
 """
 
 from contextlib import suppress
+from itertools import islice
 from typing import Any, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, ShardKVError, TableMismatch, UniqueViolation
@@ -13,6 +14,10 @@ from shardkv.tables.reports import ProblemKind
 from shardkv.tables.schema import TableSchema
 
 FIX_AND_RESUME = "Change or delete that record and call add_index again, or call drop_index."
+DUPLICATES_MAX = 10_000
+"""A fill stops searching once it has found this many."""
+SHOWN_KEYS_MAX = 100
+"""In the message about duplicates."""
 
 
 class RecordFault(NamedTuple):
@@ -20,6 +25,14 @@ class RecordFault(NamedTuple):
     error: ShardKVError
     spoils_index: bool = True
     """False: the indexes can have the record all the same."""
+
+
+class Duplicate(NamedTuple):
+    """A record whose unique entry names another one."""
+
+    entry: bytes
+    holder: bytes
+    record_id: bytes
 
 
 def check_record(
@@ -146,11 +159,15 @@ def require_indexed_fields(
                 )
 
 
+def _key_values(table: TableSchema[Any], record_id: bytes) -> object:
+    with suppress(InvalidArgument):
+        return table.decode_key(record_id)
+    return record_id
+
+
 def shown_key(table: TableSchema[Any], record_id: bytes) -> str:
     """Return the key of a record for a message."""
-    with suppress(InvalidArgument):
-        return f"{table.decode_key(record_id)!r:.200}"
-    return f"{record_id!r:.200}"
+    return f"{_key_values(table, record_id)!r:.200}"
 
 
 def unique_violation(table: TableSchema[Any], index: str, record_id: bytes, holder: bytes) -> UniqueViolation:
@@ -158,4 +175,28 @@ def unique_violation(table: TableSchema[Any], index: str, record_id: bytes, hold
         f"The records {shown_key(table, record_id)} and {shown_key(table, holder)} of the table {table.name} cannot "
         f"have the same values in the unique index {index}.",
         detail={"table": table.name, "index": index, "key": table.keys.prefix + holder},
+    )
+
+
+def duplicates_error(table: TableSchema[Any], index: str, duplicates: list[Duplicate]) -> UniqueViolation:
+    """Return the error of a fill, which groups the records by the values that they share."""
+    groups: dict[bytes, dict[bytes, None]] = {}
+    for entry, holder, record_id in duplicates:
+        groups.setdefault(entry, {}).update(dict.fromkeys([holder, record_id]))
+    shown, room = [], SHOWN_KEYS_MAX
+    for group in groups.values():
+        if room > 0:
+            shown.append(" and ".join(shown_key(table, record_id) for record_id in islice(group, room)))
+        room -= len(group)
+    count = f"{'at least ' * (len(duplicates) >= DUPLICATES_MAX)}{len(groups):,} value{'s' * (len(groups) > 1)}"
+    rest = f', and {-room:,} more in detail["duplicates"]' if room < 0 else ""
+    return UniqueViolation(
+        f"Records of the table {table.name} share {count} in the unique index {index}: {'; '.join(shown)}{rest}.",
+        detail={
+            "table": table.name,
+            "index": index,
+            "key": table.keys.prefix + duplicates[0].record_id,
+            "duplicates": [[_key_values(table, record_id) for record_id in group] for group in groups.values()],
+        },
+        hint="Change or delete all but one record of each value and call add_index again, or call drop_index.",
     )

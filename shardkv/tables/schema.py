@@ -181,11 +181,6 @@ class TableSchema[Record]:
             found += time_fields_of(self.index_names[name], index.fields, self.keys.index_prefix(name), is_index=True)
         return found
 
-    @cached_property
-    def mixed_fields(self) -> set[str]:
-        """The names of the time fields of which this program has been warned."""
-        return set()
-
     def reading_mark(self, name: str, stored: IndexDefinition) -> str | None:
         """Return what identifies how the type reads the fields of a declared index; None: just as the index does."""
         fields = self.declared.indexes[name].fields

@@ -30,9 +30,9 @@ class Table[Record]:
     fields may also be None, which sorts first. Other fields can have any type that the record's library converts. A put
     rejects a record that would change if it were stored and read back.
 
-    Enums sort by their values. Datetimes without a time zone sort as if they were in UTC, so do not mix them with
-    others in a field or its queries. A client that notices this logs one warning. A datetime is stored with its offset
-    but without the name of its zone, so keep that name in another field if you calculate with local times.
+    Enums sort by their values. In a field of a key or an index, either all datetimes have a time zone or none has. A
+    write or a query with the other kind raises InvalidArgument; only `migrate` may add zones. A datetime is stored with
+    its offset but without the name of its zone, so keep that name in another field if you calculate with local times.
 
     **Indexes.** `[]` takes the items of a list, set or tuple. Only one field of an index may have it, and a record with
     an empty list is not in that index. In a unique index, no two records may share an item. A nested field may be in a

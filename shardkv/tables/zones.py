@@ -1,12 +1,13 @@
 """Finds the times in the keys of a table, and whether they have a zone. Pure.
 
-A time without a zone sorts as if it were in UTC. Among times with one, it silently selects other hours.
+A time without a zone sorts as if it were in UTC. Among times with one, it would select other hours.
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from operator import itemgetter
 
+from shardkv.errors import InvalidArgument
 from shardkv.tables.definition import KeyField
 
 
@@ -16,6 +17,8 @@ class TimeField:
     def __init__(self, name: str, prefix: bytes, place: int, *, is_index: bool) -> None:
         self.name = name
         self.id = prefix, place
+        self._is_index = is_index
+        self._all = prefix if is_index else prefix + b'"', prefix + b"\xff"  # the records follow the keys with "!"
         no_entry = b"" if is_index else b"(?!!)"
         before = rb"%s%s(?:[^#]*#){%d}[{}]?" % (re.escape(prefix), no_entry, place)
         self._match = re.compile(rb"(%s)[\d-]{10}T[\d:.]{15}(Z?)" % before).match
@@ -24,10 +27,31 @@ class TimeField:
         """Return whether the times in these keys or bounds have a zone. Ignores those that lack this field."""
         return {*map(bool, map(itemgetter(2), filter(None, map(self._match, keys))))}
 
-    def range_around(self, keys: Iterable[bytes]) -> tuple[bytes, bytes]:
-        """Return the range of all times that sort with the first one in `keys`. Requires that there is one."""
+    def ranges_around(self, keys: Iterable[bytes]) -> list[tuple[bytes, bytes]]:
+        """Return the range of all times that sort with the first one in `keys`, which must exist.
+
+        If other fields precede this one, the range of the whole key or index follows.
+        """
         before = next(filter(None, map(self._match, keys)))[1]
-        return before + b"0", before + b":"
+        return [(before + b"0", before + b":"), *[self._all] * bool(self.id[1])]
+
+    def mismatch(self, table: str, given: Set[bool], stored: Set[bool]) -> InvalidArgument:
+        """Return the error for a call whose times differ from each other, or from the stored ones."""
+        problem = "has times with and without a zone"
+        remedy = "call migrate() with a function that adds it" if self._is_index else "copy the records to a new table"
+        hint = f"To give the stored times a zone, {remedy}."
+        if len(given) > 1:
+            problem, hint = "got times with and without a zone", "Give all of them a zone."
+        elif stored == {True}:
+            problem = "has times with a zone, but got one without"
+            hint = "Give it a zone, as datetime.now(UTC) does. For a local time, call astimezone()."
+        elif stored == {False}:
+            problem, hint = "has times without a zone, but got one with a zone", f"Pass it without one. {hint}"
+        return InvalidArgument(
+            f"The field {self.name} of the table {table} {problem}. The two kinds cannot be compared.",
+            detail={"table": table, "field": self.name},
+            hint=hint,
+        )
 
 
 def time_fields_of(

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
+from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.aio.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.aio.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
@@ -27,7 +27,8 @@ from shardkv.tables.aio.definitions import (
 from shardkv.tables.aio.leases import AsyncTableLease
 from shardkv.tables.aio.notes import delete_unused_notes
 from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
-from shardkv.tables.checks import FIX_AND_RESUME, misread
+from shardkv.tables.aio.writes import other_holder
+from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, misread
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress, TableProgress
@@ -46,6 +47,7 @@ class AsyncTableUpkeep:
         self._table = table
         self._keys = table.keys
         self._progress = progress
+        self._has_met_duplicate = False
 
     # Adding an index
 
@@ -104,9 +106,15 @@ class AsyncTableUpkeep:
         if index.state == "building":
             position = await store.get(self._keys.progress(name))
             resume_at = self._keys.prefix + (position or b"") + b"\0"
+            duplicates: list[Duplicate] = []
             async for keys in record_steps(store, table, self._progress, resume_at):
-                await transact_in_parts(store, partial(self._fill, name, index), keys)
+                for found in await transact_in_parts(store, partial(self._fill, name, index), keys):
+                    duplicates += found
+                if len(duplicates) >= DUPLICATES_MAX:
+                    break
                 await lease.renew()
+            if duplicates:
+                raise duplicates_error(table, name, duplicates)
             if index.layout != "local" or not index.added:
                 # A table of format 1 may hold stale entries, and so may one that has lost its definition.
                 async for keys in entry_steps(store, table, self._progress, name):
@@ -136,10 +144,13 @@ class AsyncTableUpkeep:
         self._table.require_like(name, self._undropped(name, index))
         return index
 
-    async def _fill(self, name: str, index: IndexDefinition, tx: AsyncRawTransaction, keys: list[bytes]) -> None:
+    async def _fill(
+        self, name: str, index: IndexDefinition, tx: AsyncRawTransaction, keys: list[bytes]
+    ) -> list[Duplicate]:
+        """Write the entries of some records, and return the duplicates. From the first one on, the progress stays."""
         stored = self._undropped(name, await self._same_index(tx, name, index))
         if stored.state != "building":  # another call has finished it
-            return
+            return []
         try:
             problems = await check_records(
                 tx, self._table, {name: stored}, keys, repair=True, is_fatal=lambda fault: fault.spoils_index
@@ -147,11 +158,16 @@ class AsyncTableUpkeep:
         except (InvalidRecord, KeyTooLarge) as error:
             error.detail["index"] = name
             raise
-        for problem in problems:
-            if problem.kind == "duplicate":
-                detail = {"table": self._table.name, "index": name, "key": problem.key}
-                raise UniqueViolation(problem.message, detail=detail, hint=FIX_AND_RESUME)
-        tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
+        duplicates = []
+        for key in dict.fromkeys(problem.key for problem in problems if problem.kind == "duplicate"):
+            record_id = key.removeprefix(self._keys.prefix)
+            for entry in self._keys.entries_if_any({name: stored}, record_id, await tx.get(key)):
+                if holder := await other_holder(tx, self._table, {name: stored}, entry, record_id):
+                    duplicates.append(Duplicate(entry, holder, record_id))
+        self._has_met_duplicate |= bool(duplicates)
+        if not self._has_met_duplicate:
+            tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
+        return duplicates
 
     async def _finish_adding(self, tx: AsyncRawTransaction, name: str, index: IndexDefinition) -> None:
         stored = self._undropped(name, await self._same_index(tx, name, index))

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
+from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.blocking.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
@@ -22,7 +22,8 @@ from shardkv.tables.blocking.definitions import (
 from shardkv.tables.blocking.leases import TableLease
 from shardkv.tables.blocking.notes import delete_unused_notes
 from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
-from shardkv.tables.checks import FIX_AND_RESUME, misread
+from shardkv.tables.blocking.writes import other_holder
+from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, misread
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress, TableProgress
@@ -41,6 +42,7 @@ class TableUpkeep:
         self._table = table
         self._keys = table.keys
         self._progress = progress
+        self._has_met_duplicate = False
 
     # Adding an index
 
@@ -99,9 +101,15 @@ class TableUpkeep:
         if index.state == "building":
             position = store.get(self._keys.progress(name))
             resume_at = self._keys.prefix + (position or b"") + b"\0"
+            duplicates: list[Duplicate] = []
             for keys in record_steps(store, table, self._progress, resume_at):
-                transact_in_parts(store, partial(self._fill, name, index), keys)
+                for found in transact_in_parts(store, partial(self._fill, name, index), keys):
+                    duplicates += found
+                if len(duplicates) >= DUPLICATES_MAX:
+                    break
                 lease.renew()
+            if duplicates:
+                raise duplicates_error(table, name, duplicates)
             if index.layout != "local" or not index.added:
                 # A table of format 1 may hold stale entries, and so may one that has lost its definition.
                 for keys in entry_steps(store, table, self._progress, name):
@@ -131,10 +139,11 @@ class TableUpkeep:
         self._table.require_like(name, self._undropped(name, index))
         return index
 
-    def _fill(self, name: str, index: IndexDefinition, tx: RawTransaction, keys: list[bytes]) -> None:
+    def _fill(self, name: str, index: IndexDefinition, tx: RawTransaction, keys: list[bytes]) -> list[Duplicate]:
+        """Write the entries of some records, and return the duplicates. From the first one on, the progress stays."""
         stored = self._undropped(name, self._same_index(tx, name, index))
         if stored.state != "building":  # another call has finished it
-            return
+            return []
         try:
             problems = check_records(
                 tx, self._table, {name: stored}, keys, repair=True, is_fatal=lambda fault: fault.spoils_index
@@ -142,11 +151,16 @@ class TableUpkeep:
         except (InvalidRecord, KeyTooLarge) as error:
             error.detail["index"] = name
             raise
-        for problem in problems:
-            if problem.kind == "duplicate":
-                detail = {"table": self._table.name, "index": name, "key": problem.key}
-                raise UniqueViolation(problem.message, detail=detail, hint=FIX_AND_RESUME)
-        tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
+        duplicates = []
+        for key in dict.fromkeys(problem.key for problem in problems if problem.kind == "duplicate"):
+            record_id = key.removeprefix(self._keys.prefix)
+            for entry in self._keys.entries_if_any({name: stored}, record_id, tx.get(key)):
+                if holder := other_holder(tx, self._table, {name: stored}, entry, record_id):
+                    duplicates.append(Duplicate(entry, holder, record_id))
+        self._has_met_duplicate |= bool(duplicates)
+        if not self._has_met_duplicate:
+            tx.put(self._keys.progress(name), keys[-1].removeprefix(self._keys.prefix))
+        return duplicates
 
     def _finish_adding(self, tx: RawTransaction, name: str, index: IndexDefinition) -> None:
         stored = self._undropped(name, self._same_index(tx, name, index))

@@ -1,65 +1,88 @@
 """Generated from tables/aio/zones.py by `python -m tests.make_client`: change that file."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.layers.blocking import RawStore
-from shardkv.tables.blocking.definitions import log
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.zones import TimeField
 
+SAMPLE_KEYS = 20
+"""At each end of a range."""
 SAMPLE_TIMEOUT_S = 1.0
-"""The sample may need a shard that is unavailable, and that the call itself does not need."""
+"""For a lookup or a write. The sample may need a shard that is unavailable, and that the call itself does not need."""
+
+type TimeUse = Literal["query", "lookup", "write", "migration"]
 
 
 @dataclass
-class _SeenZones:
-    zones: set[bool]
-    uses: int = 0
-    needs_sample: bool = True
+class _StoredZones:
+    zones: frozenset[bool] = frozenset()
+    """Whether the times of the last sample had a zone."""
+    misses: int = 0
+    """The samples of lookups and writes that have failed or were skipped, in a row."""
 
 
-class _ZonesByField(dict[object, _SeenZones]):
-    """What a store has queried, written and sampled."""
+class _ZonesByField(dict[object, _StoredZones]):
+    """What a store has sampled."""
 
 
-def check_zones(store: RawStore, table: TableSchema[Any], keys: Iterable[bytes], *, is_write: bool = False) -> None:
-    """Compare the times in keys of records, index entries or bounds with the others of their fields."""
+def check_zones(
+    store: RawStore, table: TableSchema[Any], keys: Iterable[bytes], use: TimeUse, found: Sequence[bytes] = ()
+) -> None:
+    """Compare the times in keys of records, index entries or bounds with the stored ones. Raises InvalidArgument.
+
+    `found`: stored keys that the caller has read.
+    """
     if not table.time_fields:
         return
     keys = [*keys]
     known = store._layers.state(_ZonesByField)
     for field in table.time_fields:
-        if field.name in table.mixed_fields or not (zones := field.zones_in(keys)):
+        if not (given := field.zones_in(keys)):
             continue
-        seen = known.get(field.id) or known.setdefault(field.id, _SeenZones(set()))
-        if len(seen.zones) > 1:
-            continue  # it has warned for another declaration of this table
-        seen.zones |= zones
-        is_exact_write = is_write and all(zones)  # it sorts correctly, and so is not worth a request
-        if seen.needs_sample and len(seen.zones) == 1 and not is_exact_write:
-            seen.uses += 1
-            if seen.uses.bit_count() == 1:  # ever more rarely, while the samples find nothing
-                _sample(store, field, keys, seen)
-        if len(seen.zones) > 1 and field.name not in table.mixed_fields:
-            table.mixed_fields.add(field.name)
-            log.warning(
-                "Times with and without a zone meet in the field %s of the table %s. Those without one sort as if they "
-                "were in UTC, so queries can miss records. Give all of them a zone, as datetime.now(UTC) does.",
-                field.name,
-                table.name,
-            )
+        stored = known.get(field.id) or known.setdefault(field.id, _StoredZones())
+        if use == "migration" and given == {True}:  # the remedy
+            stored.zones = frozenset()
+            continue
+        if not _agree(given, stored.zones, use):
+            if use == "query":
+                with suppress(AuthError):  # its grant may cover only some of the times
+                    stored.zones = _sample(store, field, field.ranges_around(keys)[:1], {})
+            else:
+                _try_sample(store, field, keys, stored)
+        if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
+            raise field.mismatch(table.name, given, zones)
 
 
-def _sample(store: RawStore, field: TimeField, keys: list[bytes], seen: _SeenZones) -> None:
-    start, stop = field.range_around(keys)
-    options: Any = {"timeout": SAMPLE_TIMEOUT_S} if store._layers.takes_timeouts else {}
-    try:
-        stored = list(store.scan(start, stop, limit=1, keys_only=True, **options))
-    except ShardKVError as error:
-        seen.needs_sample = not isinstance(error, AuthError)
+def _agree(given: set[bool], stored: frozenset[bool] | set[bool], use: TimeUse) -> bool:
+    """A field that has both kinds takes only new times with a zone, and answers no query."""
+    return len(given) == 1 and (given == stored or (use == "write" and given == {True} and True in stored))
+
+
+def _try_sample(store: RawStore, field: TimeField, keys: list[bytes], stored: _StoredZones) -> None:
+    if stored.misses.bit_count() > 1:  # ever more rarely, while the samples fail
+        stored.misses += 1
         return
-    seen.zones |= field.zones_in(stored)
-    seen.needs_sample = not stored
+    options = {"timeout": SAMPLE_TIMEOUT_S} if store._layers.takes_timeouts else {}
+    try:
+        stored.zones, stored.misses = _sample(store, field, field.ranges_around(keys), options), 0
+    except ShardKVError:
+        stored.misses += 1
+
+
+def _sample(
+    store: RawStore, field: TimeField, ranges: list[tuple[bytes, bytes]], options: dict[str, Any]
+) -> frozenset[bool]:
+    """Return whether the times at both ends of a range have a zone. It takes the first range that has any."""
+    for start, stop in ranges:
+        keys = list(store.scan(start, stop, limit=SAMPLE_KEYS, keys_only=True, **options))
+        if len(keys) == SAMPLE_KEYS:
+            last = store.scan(start, stop, limit=SAMPLE_KEYS, keys_only=True, reverse=True, **options)
+            keys += list(last)
+        if zones := field.zones_in(keys):
+            return frozenset(zones)
+    return frozenset()

@@ -47,6 +47,30 @@ def start_filling(orders):
         orders.add_index("invoice")
 
 
+def test_one_error_names_all_duplicates_and_the_fill_resumes_at_the_first(engine, orders):
+    engine.table(BARE).put_many(Order(name, number, invoice=str(number)) for name in "xy" for number in range(11))
+    engine.table(BARE).put(Order("z", 1, invoice="e"))
+    groups = [[("ann", 4), ("ann", 5), ("z", 1)], *([("x", number), ("y", number)] for number in range(11))]
+    with pytest.raises(UniqueViolation, match=r"share 12 values .* \('x', 10\) and \('y', 10\)\.") as raised:
+        orders.add_index("invoice")
+    assert raised.value.detail["duplicates"] == groups
+    for group in groups:
+        for key in group[:-1]:  # those that have the entries
+            orders.delete(*key)
+    orders.add_index("invoice")
+    assert orders.verify().ok and orders.index("invoice").get("e").customer == "z"
+
+
+@pytest.mark.blocking_only
+def test_the_error_for_very_many_duplicates_is_bounded(engine, orders, monkeypatch):
+    monkeypatch.setattr("shardkv.tables.checks.SHOWN_KEYS_MAX", 3)
+    for module in ("checks", "blocking.upkeep"):
+        monkeypatch.setattr(f"shardkv.tables.{module}.DUPLICATES_MAX", 5)
+    engine.table(BARE).put_many(Order("x", number, invoice="e") for number in range(50))
+    with pytest.raises(UniqueViolation, match=r"at least 1 value .*\('x', 0\), and 3 more"):
+        orders.add_index("invoice")
+
+
 @pytest.mark.parametrize("write", WRITES)
 def test_a_new_value_is_refused_until_the_index_is_added(engine, orders, write):
     before = list(orders.scan())

@@ -79,7 +79,7 @@ def test_an_interrupted_index_resumes(engine):
 def test_a_unique_index_on_duplicates_stops_until_one_is_gone(engine, deleted):
     engine.table(BARE).put_many(Order("ann", number, invoice=str(number % 6)) for number in (0, 1, 2, 3, 4, 7))
     orders = engine.table(ORDERS)
-    with pytest.raises(UniqueViolation, match=r"\('ann', 7\) and \('ann', 1\).*add_index again"):
+    with pytest.raises(UniqueViolation, match=r"\('ann', 1\) and \('ann', 7\).*add_index again"):
         orders.add_index("invoice")
     orders.delete("ann", deleted)
     orders.add_index("invoice")
