@@ -106,7 +106,7 @@ API_PAGES = {
     "client": ("Client API", "[client guide](client-guide.md)", ("Client", "Transaction", "WriteBatch", "Snapshot")),
     "tables": ("Tables API", "[guide to tables](tables.md)", ("Table", "TableClient", "TableIndex")),
     "queues": ("Queues API", "[guide to queues](queues.md)", ("Queue", "QueueJob", "TransactionQueue")),
-    "logs": ("Logs API", "[guide to logs](logs.md)", ("Log", "LogEntry", "TransactionLog")),
+    "logs": ("Logs API", "[guide to logs](logs.md)", ("Log", "LogEntries", "LogEntry", "TransactionLog")),
     "topics": ("Topics API", "[guide to topics](watch.md#topics)", ("Topic", "TopicSubscription")),
 }
 """For each package: the title, the guide, and the names that come first. `client` also gets all other packages."""

@@ -9,5 +9,5 @@
 Invariants: the positions of a log rise with its commits, also after an import. A read returns the entries that follow
 its position without a gap, or raises EntriesTrimmed.
 
-The tests are in tests/shardkv/logs, and in tests/simulation/workloads/shop.py.
+The tests are in tests/shardkv/logs, and in shop.py and log_ledger.py of tests/simulation/workloads.
 """

@@ -1,8 +1,10 @@
-"""`LogEntry` and `PendingEntry`: what the reads of a log and the appends of a transaction return. Pure."""
+"""What the reads of a log and the appends of a transaction return. Pure."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
+
+from shardkv.logs.format import ORIGIN
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,6 +15,15 @@ class LogEntry[Logged = Any]:
     """Text that sorts in the order of the commits."""
     value: Logged
     """The value, as the client's codec decodes it."""
+
+
+class LogEntries[Logged = Any](list[LogEntry[Logged]]):
+    """The list that `Log.read` returns. It has a position even if it is empty."""
+
+    def __init__(self, entries: Iterable[LogEntry[Logged]] = (), *, position: str = ORIGIN) -> None:
+        super().__init__(entries)
+        self.position: str = position
+        """How far the reader has come. Pass it as `after` to the next read."""
 
 
 class PendingEntry:

@@ -12,7 +12,8 @@ For example, `log.1:{room:1}:entry:0000000000000100000000070000`.
 
 The digits of `append` are a version of the shard, so after an import they may start below those of the entries. The
 node then refuses the append (T52), and the client starts the next generation. For the node to notice that in a log that
-was trimmed completely, the key of the last trimmed entry stays, with an empty value.
+was trimmed completely, the key of the last trimmed entry stays, with an empty value. So a position that a reader has
+got is at or before the mark, or its key exists. If neither holds, the log was dropped, or has lost its end.
 
 Every append requires that its generation exists and the next one does not, so an outdated client cannot append below
 the end. These keys sort after the entries, and so stay in the shard of the log's end when a range is split.
@@ -29,6 +30,8 @@ _BEFORE_NAME = b"log.1:{"
 """It has the number of the format. Never renumber."""
 _AFTER_NAME = b"}:"
 _POSITION = re.compile(r"[0-9a-f]{28}")
+ORIGIN = "0" * 28
+"""The position before the first entry of every log."""
 
 
 class LogGeneration(NamedTuple):
@@ -45,11 +48,11 @@ FIRST_GENERATION = LogGeneration(0, 0)
 class LogKeys:
     """The keys of one log."""
 
-    __slots__ = ("entries", "entries_stop", "generations", "trimmed")
+    __slots__ = ("entries", "entries_stop", "generations", "root", "trimmed")
 
     def __init__(self, name: str) -> None:
         escaped = pack_text(name, "log's name").replace(b"%", b"%25").replace(b"}", b"%7D") or b"%"
-        root = _BEFORE_NAME + escaped + _AFTER_NAME
+        self.root = root = _BEFORE_NAME + escaped + _AFTER_NAME
         self.entries = root + b"entry:"
         self.entries_stop = next_prefix(self.entries)
         self.generations = root + b"generation:"
@@ -58,9 +61,9 @@ class LogKeys:
     def entry(self, position: str) -> bytes:
         return self.entries + position.encode()
 
-    def after(self, position: str | None) -> bytes:
-        """Return the start of a scan of the entries after a position; None: of all."""
-        return self.entries if position is None else self.entry(position) + b"\0"
+    def after(self, position: str) -> bytes:
+        """Return the start of a scan of the entries after a position."""
+        return self.entry(position) + b"\0"
 
     def position_in(self, key: bytes) -> str:
         return key[len(self.entries) :].decode(errors="replace")
@@ -95,6 +98,6 @@ def to_position(position: object, argument: str) -> str:
     if not isinstance(text, str) or not _POSITION.fullmatch(text):
         raise InvalidArgument(
             f"`{argument}` must be a position in a log, which is a string of 28 hex digits; got {position!r:.60}.",
-            hint="Pass the result of the log's `append`, or the `position` of an entry.",
+            hint="Pass the result of the log's `append` or `last`, or the `position` of a read or an entry.",
         )
     return text

@@ -30,7 +30,7 @@ LAYER_CALLS = (
     *("put_periodic", "finish_many", "counts", "find", "id_of", "cancel", "jobs"),
     *("purge_waiting", "dead_letters", "retry_dead", "purge_dead"),
     *("publish", "publish_many", "subscribe"),
-    *("append", "read", "trim"),
+    *("append", "read", "last", "trim"),
 )
 TAKES = ("take", "take_many", "_take_any")
 JOB_CALLS = ("finish", "fail", "release", "extend")

@@ -19,6 +19,8 @@ class AsyncLogClient(Protocol):
 
     async def get(self, key: bytes, *, timeout: float | None) -> bytes | None: ...
 
+    async def get_many(self, keys: list[bytes], *, timeout: float | None) -> dict[bytes, bytes | None]: ...
+
     async def put(self, key: bytes, value: bytes, *, if_absent: bool, timeout: float | None) -> int: ...
 
     @overload
@@ -29,7 +31,7 @@ class AsyncLogClient(Protocol):
     def scan(
         self,
         start: bytes = ...,
-        stop: bytes = ...,
+        stop: bytes | None = ...,
         *,
         keys_only: Literal[True],
         timeout: float | None,
@@ -51,6 +53,8 @@ class AsyncLogClient(Protocol):
     ) -> Result: ...
 
     async def watch(self, **options: Any) -> Any: ...
+
+    async def _has_loss(self, start: bytes, stop: bytes) -> bool: ...
 
 
 class BufferedEntry(Protocol):

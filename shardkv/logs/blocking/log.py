@@ -6,13 +6,14 @@ from contextlib import suppress
 from typing import Any
 
 from shardkv.base.units import Ttl, to_wait_s
-from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
+from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, InvalidArgument, KeyspaceFull, ShardKVError
 from shardkv.layers.blocking import RawTransaction
 from shardkv.logs.blocking.generations import after_refusal, last_seen
 from shardkv.logs.blocking.protocols import LogClient
-from shardkv.logs.entries import LogEntry
-from shardkv.logs.format import LogKeys, to_position
+from shardkv.logs.entries import LogEntries, LogEntry
+from shardkv.logs.format import ORIGIN, LogKeys, to_position
 from shardkv.wire.checks import check_limit
+from shardkv.wire.spans import next_prefix
 from shardkv.write_batch import Text
 
 WATCH_KEEP_S = 10
@@ -29,8 +30,8 @@ class Log[Logged = Any, In = Text]:
     A position is a string of 28 hex digits. Positions sort like their entries, have gaps, and belong to one log.
     Values use the client's codec. `timeout` applies to each request of a call.
 
-    All keys of a log start with `log.1:{NAME}:`. On a cluster with users, `append` and `trim` need the rights `read`
-    and `write` for that prefix.
+    All keys of a log start with `log.1:{NAME}:`. On a cluster with users, `append`, `trim` and `drop` need the
+    rights `read` and `write` for that prefix.
     """
 
     def __init__(self, client: Any, name: str, decode_value: Callable[[bytes], Logged]) -> None:
@@ -66,15 +67,18 @@ class Log[Logged = Any, In = Text]:
         limit: int | None = None,
         wait: Ttl | None = 0,
         timeout: float | None = None,
-    ) -> list[LogEntry[Logged]]:
+    ) -> LogEntries[Logged]:
         """Return the next entries, oldest first. No entry is later appended between or before them.
+
+        Pass the `position` of the result to the next read, also if it is empty. Then no entry is skipped silently.
 
         `after`: start after this position. Default: with the oldest entry that remains.
         `limit`: return at most this many entries. Default: all.
         `wait`: if there is no entry, wait this many seconds for one, and then return an empty list. None: no limit.
 
-        Raises EntriesTrimmed if entries after `after` were trimmed. If an entry cannot be decoded, the error's `detail`
-        has its `position`, and the number of `readable` entries before it.
+        Raises EntriesTrimmed if entries after `after` were trimmed, or if the log no longer has that position, as after
+        `drop`. If an entry cannot be decoded, the error's `detail` has its `position`, and the number of `readable`
+        entries before it.
         """
         position = None if after is None else to_position(after, "after")
         limit = check_limit(limit)
@@ -85,6 +89,12 @@ class Log[Logged = Any, In = Text]:
         while True:
             with suppress(CursorExpired):
                 return self._wait(position, limit, until, timeout)
+
+    def last(self, *, timeout: float | None = None) -> str:
+        """Return the position at the end of the log, even if that is empty. A read after it gets only new entries."""
+        keys = self._keys
+        scan = self._db.scan(keys.entries, keys.entries_stop, reverse=True, limit=1, keys_only=True, timeout=timeout)
+        return max([keys.position_in(key) for key in scan], default=ORIGIN)
 
     def trim(self, position: str | bytes, *, timeout: float | None = None) -> None:
         """Delete the entries up to and including `position`. If it fails, call it again.
@@ -106,39 +116,72 @@ class Log[Logged = Any, In = Text]:
             if len(last) == 1:
                 error.hint = f"A trim stores a mark, which needs room. Trim at least two entries at once. {error.hint}"
             raise
-        self._db.delete_range(keys.entries, keys.entry(mark), timeout=timeout)
+        if mark is not None:
+            self._db.delete_range(keys.entries, keys.entry(mark), timeout=timeout)
 
-    def _raise_mark(self, tx: RawTransaction, position: str, older: list[bytes]) -> str:
-        """Mark the entries up to this one as trimmed, and return the mark, which never goes back.
+    def drop(self, *, timeout: float | None = None) -> None:
+        """Delete the log with all its keys. If it fails, call it again.
+
+        A reader that has the position of one of its entries then gets EntriesTrimmed. Stop its writers first: an
+        entry that is appended in the meantime stays, and so does the log.
+
+        Raises InvalidArgument while a shard of the log has a loss that is neither restored nor forgotten.
+        """
+        if self._db._has_loss(self._keys.root, next_prefix(self._keys.root) or b""):
+            raise InvalidArgument(
+                f"Cannot drop the log {self.name!r}: its shard has lost data that a restore may put back.",
+                hint="First restore or forget that loss. `shardkv cluster status` shows how.",
+            )
+        last = self.last(timeout=timeout)
+        if not self._db.transact(self._delete_rest, last, timeout=timeout):
+            self.trim(last, timeout=timeout)
+            self._db.transact(self._delete_rest, last, timeout=timeout)
+
+    def _delete_rest(self, tx: RawTransaction, last: str) -> bool:
+        """Delete all keys, unless there is another entry than `last`. Returns whether it has."""
+        keys = self._keys
+        entries = list(tx.scan(prefix=keys.entries, limit=2, keys_only=True))
+        if any(key != keys.entry(last) for key in entries):
+            return False
+        generations = list(tx.scan(prefix=keys.generations, keys_only=True))
+        tx.delete(*entries, *generations, keys.trimmed)
+        return True
+
+    def _raise_mark(self, tx: RawTransaction, position: str, older: list[bytes]) -> str | None:
+        """Mark the entries up to this one as trimmed, and return the mark, which never goes back. None: it is dropped.
 
         `older`: keys of earlier entries. A transaction that deletes one may write to a keyspace that is full.
         """
         mark = tx.get(self._keys.trimmed)
         if mark is not None and mark.decode() >= position:
             return mark.decode()
+        if tx.ttl(self._keys.entry(position)) is None:
+            return None
         tx.put_many({self._keys.trimmed: position, self._keys.entry(position): b""})
         tx.delete_many(older)
         return position
 
-    def _mark(self, timeout: float | None) -> str | None:
-        mark = self._db.get(self._keys.trimmed, timeout=timeout)
-        return None if mark is None else mark.decode()
+    def _scan(self, after: str | None, limit: int | None, timeout: float | None) -> LogEntries[Logged]:
+        """A trim stores its mark before it deletes. So a mark that is read after the scan covers all that it missed.
 
-    def _scan(self, after: str | None, limit: int | None, timeout: float | None) -> list[LogEntry[Logged]]:
-        """A trim stores its mark before it deletes. So a mark that is read after the scan covers all that it missed."""
+        A drop also deletes the mark. It shows in the *anchor*, the oldest entry on which the result relies.
+        """
         keys = self._keys
-        start = self._mark(timeout) if after is None else after
+        start = after or _mark_in(self._db.get(keys.trimmed, timeout=timeout))
         while True:
             scan = self._db.scan(keys.after(start), keys.entries_stop, limit=limit, timeout=timeout)
             rows = [(keys.position_in(key), value) for key, value in scan]
-            mark = self._mark(timeout)
-            if mark is not None and (start is None or mark > start):
+            anchor = rows[0][0] if rows and start == ORIGIN else start
+            found = self._db.get_many([keys.trimmed, keys.entry(anchor)], timeout=timeout)
+            mark = _mark_in(found[keys.trimmed])
+            is_dropped = mark < anchor and found[keys.entry(anchor)] is None
+            if mark > start or is_dropped:
                 if after is not None:
                     raise self._trimmed(after, mark)
                 rows, start = [row for row in rows if row[0] > mark], mark
-                if not rows:
+                if is_dropped or not rows:
                     continue
-            return self._decoded(rows)
+            return LogEntries(self._decoded(rows), position=rows[-1][0] if rows else start)
 
     def _decoded(self, rows: list[tuple[str, bytes]]) -> list[LogEntry[Logged]]:
         entries: list[LogEntry[Logged]] = []
@@ -152,9 +195,7 @@ class Log[Logged = Any, In = Text]:
             raise
         return entries
 
-    def _wait(
-        self, after: str | None, limit: int | None, until: float, timeout: float | None
-    ) -> list[LogEntry[Logged]]:
+    def _wait(self, after: str | None, limit: int | None, until: float, timeout: float | None) -> LogEntries[Logged]:
         """Scan after each change. The watch has no order across shards, so it only wakes the reader."""
         watch = self._db.watch(prefix=self._keys.entries, keys_only=True, keep=WATCH_KEEP_S, timeout=timeout)
         with watch:
@@ -166,7 +207,13 @@ class Log[Logged = Any, In = Text]:
 
     def _trimmed(self, after: str, mark: str) -> EntriesTrimmed:
         return EntriesTrimmed(
-            f"The log {self.name!r} was trimmed up to {mark}, so entries after {after} are missing.",
+            f"The log {self.name!r} was trimmed up to {mark}, so entries after {after} are missing."
+            if mark > after
+            else f"The log {self.name!r} does not have the position {after}. It was dropped, or has lost entries.",
             detail={"log": self.name, "trimmed": mark},
-            hint="Read with after=None to continue with the oldest entry. Trim only what every reader has read.",
+            hint=f"Read with after={mark!r} to continue with the oldest entry. Delete only what every reader has read.",
         )
+
+
+def _mark_in(value: bytes | None) -> str:
+    return ORIGIN if value is None else value.decode()

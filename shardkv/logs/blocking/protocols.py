@@ -16,6 +16,8 @@ class LogClient(Protocol):
 
     def get(self, key: bytes, *, timeout: float | None) -> bytes | None: ...
 
+    def get_many(self, keys: list[bytes], *, timeout: float | None) -> dict[bytes, bytes | None]: ...
+
     def put(self, key: bytes, value: bytes, *, if_absent: bool, timeout: float | None) -> int: ...
 
     @overload
@@ -26,7 +28,7 @@ class LogClient(Protocol):
     def scan(
         self,
         start: bytes = ...,
-        stop: bytes = ...,
+        stop: bytes | None = ...,
         *,
         keys_only: Literal[True],
         timeout: float | None,
@@ -48,6 +50,8 @@ class LogClient(Protocol):
     ) -> Result: ...
 
     def watch(self, **options: Any) -> Any: ...
+
+    def _has_loss(self, start: bytes, stop: bytes) -> bool: ...
 
 
 class BufferedEntry(Protocol):

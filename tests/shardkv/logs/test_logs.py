@@ -1,11 +1,13 @@
 """`db.log` and `tx.log`. The simulation has them under faults."""
 
 import json
+import pickle
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from shardkv import (
@@ -106,6 +108,87 @@ def test_a_trim_stops_only_readers_that_have_missed_entries(db, log):
     assert raised.value.detail["trimmed"] == positions[2]
 
 
+@pytest.mark.parametrize("trimmed", [0, 2])
+@pytest.mark.parametrize("start", [lambda log: log.read().position, lambda log: log.last()], ids=["read", "last"])
+def test_the_reader_of_an_empty_log_has_a_position(log, trimmed, start):
+    for number in range(trimmed):
+        log.trim(log.append(number))
+    position = start(log)
+    assert log.read(after=position, wait=0.01).position == position
+    first, second = log.append("first"), log.append("second")
+    assert [log.read(after=position, limit=limit).position for limit in range(4)] == [position, first, second, second]
+    log.trim(first)
+    with pytest.raises(EntriesTrimmed, match=f"Read with after='{first}'"):
+        log.read(after=position)
+    assert log.last() == second
+
+
+def test_the_result_of_a_read_is_a_list_for_other_libraries(log):
+    position = log.append("one")
+    copy = pickle.loads(pickle.dumps(entries := log.read()))
+    assert (copy, copy.position) == (entries, position)
+    assert msgspec.json.decode(msgspec.json.encode(entries)) == [{"position": position, "value": "one"}]
+
+
+@pytest.mark.parametrize("count", [0, 1, 3])
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_a_drop_leaves_no_key_and_stops_the_readers(db, log, count, is_imported):
+    if is_imported:
+        import_entry(db, log.name)
+        log.trim(AHEAD)
+    positions = [log.append(number) for number in range(count)]
+    neighbor = db.log(log.name + "2")
+    neighbor.append("stays")
+    log.drop()
+    assert db.count(prefix=LogKeys(log.name).root) == 0 and values(neighbor.read()) == ["stays"]
+    log.append("new")
+    for position in positions:
+        with pytest.raises(EntriesTrimmed, match="dropped") as raised:
+            log.read(after=position)
+        assert values(log.read(after=raised.value.detail["trimmed"])) == ["new"]
+
+
+def after_the_next_scan(monkeypatch, rival):
+    def scan(*args, **options):
+        monkeypatch.undo()
+        rows = [*Client.scan(*args, **options)]
+        rival()
+        return iter(rows)
+
+    monkeypatch.setattr(Client, "scan", scan)
+
+
+@pytest.mark.blocking_only
+def test_an_entry_that_is_appended_during_a_drop_keeps_its_place(db, log, monkeypatch):
+    import_entry(db, log.name)
+    after_the_next_scan(monkeypatch, lambda: log.append("during"))
+    log.drop()
+    log.append("after")
+    assert values(log.read(after=AHEAD)) == values(log.read()) == ["during", "after"]
+
+
+@pytest.mark.blocking_only
+def test_a_trim_that_a_drop_overtakes_stores_no_mark(db, log, monkeypatch):
+    position = log.append("old")
+    after_the_next_scan(monkeypatch, log.drop)
+    log.trim(position)
+    assert db.count(prefix=LogKeys(log.name).root) == 0
+
+
+@pytest.mark.blocking_only
+def test_a_read_during_a_drop_returns_no_emptied_entry(db, log, monkeypatch):
+    db.put(LogKeys(log.name).entry(log.append("old")), "emptied by the trim")
+    after_the_next_scan(monkeypatch, log.drop)
+    assert log.read() == []
+
+
+@pytest.mark.blocking_only
+def test_a_log_whose_entries_a_restore_may_bring_back_is_not_dropped(log, monkeypatch):
+    monkeypatch.setattr(Client, "_has_loss", lambda *args: True)
+    with pytest.raises(InvalidArgument, match="restore or forget"):
+        log.drop()
+
+
 def test_a_trim_beyond_the_end_hides_no_later_entry(log):
     log.trim("f" * 28)
     last = log.append("old")
@@ -127,6 +210,10 @@ def test_a_log_that_has_filled_its_keyspace_can_be_trimmed(shared_cluster, conne
     log.trim(positions[-2])
     assert [entry.position for entry in log.read()] == positions[-1:]
     assert log.append("x") > positions[-1]
+    with pytest.raises(KeyspaceFull):
+        positions.extend(log.append("x") for _ in range(100))
+    log.drop()
+    assert log.read() == []
 
 
 @pytest.mark.long

@@ -8,6 +8,7 @@ solo                            the base of the next files, which each compare a
 redis_commands, redis_model     every Redis command on strings, and JSON lines
 table_ledger, queue_ledger      every call of a table and of a queue
 lock_ledger                     the holders and waiters of a lock
+log_ledger                      the entries of a log, and the positions of its readers
 topic_ledger                    the messages of a topic, with some that cannot be read between them
 quotas                          a keyspace with a maximum size; each refusal and eviction has a reason
 damage                          steady writes to a shard with a damaged block, which must harm no other

@@ -11,6 +11,7 @@ from tests.simulation.workloads.deep_ledger import with_small_tables
 from tests.simulation.workloads.latecomer import Latecomer
 from tests.simulation.workloads.lifetimes import Lifetimes
 from tests.simulation.workloads.lock_ledger import LockLedger
+from tests.simulation.workloads.log_ledger import LogLedger
 from tests.simulation.workloads.queue_ledger import QueueLedger
 from tests.simulation.workloads.quotas import Quota
 from tests.simulation.workloads.races import Racers
@@ -91,6 +92,7 @@ WORKLOADS = {
     "table_ledger": Workload(_solo(TableLedger), 2),
     "queue_ledger": Workload(_solo(QueueLedger), 2),
     "lock_ledger": Workload(_solo(LockLedger), 1),
+    "log_ledger": Workload(_solo(LogLedger), 1),
     "topic_ledger": Workload(_solo(TopicLedger), 1),
     "quota": Workload(_solo(Quota), 2),
     "damage": Workload(_damage, 1),
