@@ -1,12 +1,15 @@
 """Finds the account of this machine that is at the other end of a TCP connection.
 
-Invariant: an account is reported only on proof. For most closed sockets, Linux has no owner and reports root.
+Invariant: an account is reported only on proof. For most closed sockets, Linux has no owner and reports root. In a
+user namespace, it reports all accounts that are not mapped as one, which may be that of this process.
 """
 
 import socket
 import struct
 import sys
 from contextlib import suppress
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 lazy import psutil
@@ -23,6 +26,8 @@ _QUERY = struct.Struct("=IHH8x BBxxI 2s2s16s16sIQ")
 the other port, both addresses, interface, cookie."""
 _ANSWER = struct.Struct("=4xH10x xB62xII")
 """nlmsghdr: type. inet_diag_msg: state, account, inode."""
+_PROC = Path("/proc")
+_ALL_ACCOUNTS, _DEFAULT_OVERFLOW_ACCOUNT = 2**32 - 1, 65534
 
 
 def is_own_account(account: int | None) -> bool:
@@ -52,9 +57,32 @@ def account_at(local: Any, remote: Any) -> int | None:
 
 
 def _look_up(local: Any, remote: Any) -> int | None:
-    """Linux finds one socket by its two ends. That costs the same with any number of connections."""
     if sys.platform != "linux":
         return from_processes(local, remote)
+    try:
+        state, account, inode = _from_sock_diag(local, remote)
+    except OSError:  # as under gVisor, or in a service that may not open netlink sockets
+        state, account, inode = _from_socket_table(local, remote)
+    if state == _TCP_LISTEN:  # without a match, sock_diag reports a listener on that port
+        return None
+    return account if (account or inode) and account != _overflow_account() else None
+
+
+@cache
+def _overflow_account() -> int | None:
+    """Return the user id that stands for the accounts outside this user namespace. None: it maps all of them."""
+    with suppress(FileNotFoundError, PermissionError):
+        if sum(map(int, (_PROC / "self/uid_map").read_text().split()[2::3])) == _ALL_ACCOUNTS:
+            return None
+    with suppress(FileNotFoundError, PermissionError):
+        return int((_PROC / "sys/kernel/overflowuid").read_text())
+    return _DEFAULT_OVERFLOW_ACCOUNT
+
+
+def _from_sock_diag(local: Any, remote: Any) -> tuple[int, int, int]:
+    """Return the state, account and inode of a socket, at the same cost for any number of them. Raises OSError."""
+    if sys.platform != "linux":
+        raise NotImplementedError
     hosts = [_host_of(local), _host_of(remote)]
     family = socket.AF_INET6 if ":" in hosts[0] else socket.AF_INET
     query = _QUERY.pack(
@@ -66,9 +94,31 @@ def _look_up(local: Any, remote: Any) -> int | None:
         kernel.send(query)
         answer = kernel.recv(4096, socket.MSG_DONTWAIT)  # the kernel has answered during `send`
     kind, state, account, inode = _ANSWER.unpack_from(answer)  # an error is long enough: it repeats the query
-    if kind != _SOCK_DIAG_BY_FAMILY or state == _TCP_LISTEN:  # without a match, it reports a listener on that port
-        return None
-    return int(account) if account or inode else None
+    if kind != _SOCK_DIAG_BY_FAMILY:
+        raise FileNotFoundError("The kernel has no such socket, or no sock_diag for TCP.")
+    return state, account, inode
+
+
+def _from_socket_table(local: Any, remote: Any) -> tuple[int, int, int]:
+    """Return the same from /proc/net/tcp and tcp6, which list all sockets. Raises OSError."""
+    hosts = [_host_of(local), _host_of(remote)]
+    tables = [("tcp6", socket.AF_INET6, "")]
+    if ":" not in hosts[0]:
+        tables = [("tcp", socket.AF_INET, ""), ("tcp6", socket.AF_INET6, "::ffff:")]
+    for name, family, prefix in tables:
+        addresses = [_as_in_table(socket.inet_pton(family, prefix + host)) for host in hosts]
+        ends = f" {addresses[0]}:{local[1]:04X} {addresses[1]}:{remote[1]:04X} "
+        with (_PROC / "self/net" / name).open() as table:
+            for line in table:
+                if ends in line:
+                    fields = line.split()
+                    return int(fields[3], 16), int(fields[7]), int(fields[9])
+    raise FileNotFoundError("The kernel has no such socket.")
+
+
+def _as_in_table(address: bytes) -> str:
+    """Return an address as hexadecimal words of 32 bits, each in the byte order of this machine."""
+    return "".join(f"{word:08X}" for word in memoryview(address).cast("I"))
 
 
 def from_processes(local: Any, remote: Any) -> int | None:

@@ -1,7 +1,9 @@
 """The account at the other end of a TCP connection, in each state that the other end can be in."""
 
 import os
+import shutil
 import socket
+import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from unittest.mock import Mock
@@ -25,6 +27,13 @@ ADDRESSES = [
 ]
 
 
+@pytest.fixture(params=["sock_diag", "table"])
+def any_kernel(request, monkeypatch):
+    """Also a kernel without netlink sockets, such as that of gVisor."""
+    if request.param == "table":
+        monkeypatch.setattr(socket, "AF_NETLINK", socket.AF_UNSPEC)
+
+
 def family_of(host):
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
@@ -43,7 +52,7 @@ def connected(create=socket.socket, bound="127.0.0.1", dialed="127.0.0.1"):
 
 @pytest.mark.parametrize(("bound", "dialed"), ADDRESSES)
 @pytest.mark.parametrize("is_other", [False, True])
-def test_an_open_or_half_closed_peer_has_its_account(bound, dialed, is_other):
+def test_an_open_or_half_closed_peer_has_its_account(any_kernel, bound, dialed, is_other):
     with connected(others_socket if is_other else socket.socket, bound, dialed) as (client, accepted):
         assert peer_account(accepted) == (OTHER if is_other else os.geteuid())
         client.shutdown(socket.SHUT_WR)
@@ -52,7 +61,7 @@ def test_an_open_or_half_closed_peer_has_its_account(bound, dialed, is_other):
         assert peer_account(accepted) == (OTHER if is_other else os.geteuid())
 
 
-def test_a_peer_that_is_bound_to_the_interface_has_its_account():
+def test_a_peer_that_is_bound_to_the_interface_has_its_account(any_kernel):
     def bound_to_loopback(family):
         created = others_socket(family)
         created.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
@@ -63,7 +72,7 @@ def test_a_peer_that_is_bound_to_the_interface_has_its_account():
 
 
 @pytest.mark.parametrize("resets", [False, True])
-def test_a_closed_peer_is_never_taken_for_root(resets):
+def test_a_closed_peer_is_never_taken_for_root(any_kernel, resets):
     def is_unknown():
         account = peer_account(accepted)
         assert account in (OTHER, None)
@@ -76,7 +85,7 @@ def test_a_closed_peer_is_never_taken_for_root(resets):
         until(is_unknown)
 
 
-def test_a_listener_does_not_lend_its_account_to_a_connection_that_is_gone():
+def test_a_listener_does_not_lend_its_account_to_a_connection_that_is_gone(any_kernel):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert account_at(listener.getsockname(), ("127.0.0.1", 1)) is None
 
@@ -107,10 +116,30 @@ def test_a_lookup_receives_one_socket_however_many_are_open(monkeypatch):
     assert len(sizes) == 100 and max(sizes) < 256
 
 
-def test_a_kernel_without_the_lookup_gives_no_account(monkeypatch):
+def test_a_kernel_without_any_lookup_gives_no_account(monkeypatch, tmp_path):
     with connected() as (_, accepted):
         monkeypatch.setattr(socket, "socket", Mock(side_effect=OSError))
+        monkeypatch.setattr(accounts, "_PROC", tmp_path)
         assert peer_account(accepted) is None
+
+
+IN_NAMESPACE = """
+import socket
+from shardkv.base.accounts import is_own_account, peer_account
+print(is_own_account(peer_account(socket.socket(fileno=0))))
+"""
+
+
+@pytest.mark.parametrize(
+    ("runs_as", "is_other", "is_served"), [(OTHER, True, False), (1000, True, False), (1000, False, True)]
+)
+def test_a_user_namespace_does_not_make_another_account_the_owner(runs_as, is_other, is_served):
+    unshare = ["unshare", f"--map-user={runs_as}"]
+    if not shutil.which("unshare") or subprocess.run([*unshare, "true"], capture_output=True).returncode:
+        pytest.skip("this machine allows no user namespaces")
+    with connected(others_socket if is_other else socket.socket) as (_, accepted):
+        printed = subprocess.check_output([*unshare, sys.executable, "-c", IN_NAMESPACE], stdin=accepted, text=True)
+    assert printed == f"{is_served}\n"
 
 
 def test_other_systems_search_the_processes(monkeypatch):
