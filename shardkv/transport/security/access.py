@@ -34,6 +34,8 @@ VERB_RIGHTS = {
 
 OPEN_RIGHTS = frozenset((*DATA_RIGHTS, "monitor"))
 """What every client may do in a cluster that does not require users."""
+SHOWN_BYTES_MAX = 200
+"""How much of a refused key an error repeats."""
 _INCLUDED = {"write": DATA_RIGHTS, "admin": (*DATA_RIGHTS, *CLUSTER_RIGHTS)}
 
 
@@ -61,7 +63,8 @@ class Rights:
         """Raise AuthError unless grants cover the keyspace and each key."""
         prefixes = self.prefixes(right, keyspace)
         if b"" not in prefixes and not (prefixes and all(map(bytes.startswith, keys, repeat(prefixes)))):
-            raise self.denial(right, keyspace)
+            key = next((key for key in keys if not key.startswith(prefixes)), b"")
+            raise self.denial(right, keyspace, f"the key {_shown(key)}" if key else "all keys")
 
     def check_range(self, right: str, keyspace: str, start: bytes, stop: bytes | None) -> None:
         """Raise AuthError unless grants cover all of [start, stop). A transaction joins ranges that touch."""
@@ -73,7 +76,7 @@ class Rights:
             if end is None or (stop is not None and stop <= end):
                 return
             covered_to = max(covered_to, end)
-        raise self.denial(right, keyspace)
+        raise self.denial(right, keyspace, _range_text(start, stop), "A range must lie within these prefixes. ")
 
     def may_see(self, keyspace: str, start: bytes, stop: bytes | None) -> bool:
         """Return whether it may learn the bounds of a range that another client uses."""
@@ -103,8 +106,8 @@ class Rights:
         for start, stop in reach.ranges:
             self.check_range(right, keyspace, start, stop)
 
-    def denial(self, right: str, keyspace: str | None = None) -> AuthError:
-        """Return the error for a request that needs this right."""
+    def denial(self, right: str, keyspace: str | None = None, refused: str = "", advice: str = "") -> AuthError:
+        """Return the error for a request that needs this right. `refused`: the key or range that no prefix covers."""
         if right == OWNER or not self.user:
             return not_owner()
         hint = "See `shardkv user grant --help`."
@@ -112,14 +115,24 @@ class Rights:
             return AuthError(f"User {self.user!r} does not have the right {right!r}.", hint=hint)
         if prefixes := self.prefixes(right, keyspace):
             shown = ", ".join(repr(prefix)[1:] for prefix in prefixes[:5]) + (", ..." if len(prefixes) > 5 else "")
-            message = f"In keyspace {keyspace!r}, user {self.user!r} may {right} only keys that start with {shown}."
-            return AuthError(message, hint=f"A range must lie within these prefixes. {hint}")
+            message = f"In keyspace {keyspace!r}, user {self.user!r} may {right} only keys that start with {shown}"
+            return AuthError(f"{message}, but not {refused}.", hint=advice + hint)
         return AuthError(f"User {self.user!r} may not {right} keyspace {keyspace!r}.", hint=hint)
 
     def denial_of_shard(self) -> AuthError:
         """Return the error for a request for a shard whose keyspace this peer may not know."""
         message = f"User {self.user!r} may not read or write the keyspace of this shard."
         return AuthError(message, hint="See `shardkv user grant --help`.")
+
+
+def _shown(key: bytes) -> str:
+    return repr(key[:SHOWN_BYTES_MAX])[1:] + "..." * (len(key) > SHOWN_BYTES_MAX)
+
+
+def _range_text(start: bytes, stop: bytes | None) -> str:
+    if stop == next_prefix(start):
+        return f"all that start with {_shown(start)}" if start else "all keys"
+    return f"the range from {_shown(start)} to {'the end' if stop is None else _shown(stop)}"
 
 
 def not_owner() -> AuthError:
