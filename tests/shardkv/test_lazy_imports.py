@@ -8,6 +8,7 @@ import subprocess
 import sys
 import typing
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,12 @@ def modules_after(program: str) -> dict[str, str]:
     return json.loads(done.stdout.splitlines()[-1])
 
 
+def module_of(parent: str, name: str) -> str:
+    """Return the module that `from parent import name` needs: the parent, or one of its submodules."""
+    is_package = parent.startswith("shardkv") and find_spec(parent).submodule_search_locations is not None
+    return f"{parent}.{name}" if is_package and find_spec(f"{parent}.{name}") else parent
+
+
 def used_lazily(path: str) -> set[str]:
     """Return the modules that a file imports lazily, and uses outside annotations and type aliases."""
     source = Path(path).read_text() if path.endswith(".py") else ""
@@ -52,12 +59,17 @@ def used_lazily(path: str) -> set[str]:
         return set()
     tree = ast.parse(source)
     imports = [node for node in tree.body if isinstance(node, ast.ImportFrom) and node.is_lazy]
-    origins = {name.asname or name.name: node.module for node in imports for name in node.names}
+    origins = {name.asname or name.name: module_of(node.module, name.name) for node in imports for name in node.names}
     tree.body = [node for node in tree.body if not isinstance(node, ast.TypeAlias)]
     for node in list(ast.walk(tree)):
         node.annotation = node.returns = None
     used = {origins.get(node.id, "") for node in ast.walk(tree) if isinstance(node, ast.Name)}
     return {module for module in used if module.startswith("shardkv")}
+
+
+def test_the_lazy_import_of_a_submodule_is_seen(tmp_path):
+    (file := tmp_path / "late.py").write_text("\nlazy from shardkv.base import Missing, units\nprint(Missing, units)")
+    assert used_lazily(str(file)) == {"shardkv.base", "shardkv.base.units"}
 
 
 @pytest.mark.parametrize("server", SERVERS)
