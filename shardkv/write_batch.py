@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, cast, overload
 
 from shardkv.base.units import Ttl, Ttls, to_ttl_ms
-from shardkv.errors import InvalidArgument
+from shardkv.errors import BatchTooLarge, InvalidArgument
+from shardkv.limits import Limits
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 PUT = 1
@@ -116,6 +117,80 @@ class WriteBatch[In = Text]:
         self.values = []
         self._deletes = []
         self._ttls_ms = {}
+
+
+class BoundedBatch(WriteBatch[Any]):
+    """The batch of a client's `batch()`. It raises BatchTooLarge as soon as no request could hold it.
+
+    The operation that exceeds a limit stays in it, so the batch is refused whole even if the program catches the error.
+    `counts_keys_once`: as in a transaction, only the last operation on each key counts.
+    """
+
+    __slots__ = ("_bytes", "_counts_keys_once", "_is_refused", "_last_bytes", "_last_sizes", "_limits")
+
+    def __init__(self, limits: Limits, codec: Codec[Any] | None, *, counts_keys_once: bool) -> None:
+        super().__init__(codec=codec)
+        self._limits = limits
+        self._counts_keys_once = counts_keys_once
+        self.clear()
+
+    def clear(self) -> None:
+        super().clear()
+        self._bytes = self._last_bytes = 0
+        self._last_sizes: dict[bytes, int] = {}
+        """The size of the last operation on each key; `_last_bytes` is their sum. Empty until a limit is exceeded."""
+        self._is_refused = False
+
+    def put(self, key: Text, value: Any, *, ttl: Ttl | None = None) -> None:
+        start = self._require_open()
+        super().put(key, value, ttl=ttl)
+        self._count(start, len(self.keys[-1]) + len(self.values[-1]))
+
+    def put_many(self, keys: Iterable[Text], values: Iterable[Any], *, ttl: Ttls | None = None) -> None:
+        start = self._require_open()
+        super().put_many(keys, values, ttl=ttl)
+        self._count(start, sum(map(len, self.keys[start:])) + sum(map(len, self.values[start:])))
+
+    def delete(self, key: Text) -> None:
+        start = self._require_open()
+        super().delete(key)
+        self._count(start, len(self.keys[-1]))
+
+    def _require_open(self) -> int:
+        """Return the index of the next operation. Raises BatchTooLarge."""
+        if self._is_refused:
+            raise BatchTooLarge(
+                f"The batch exceeds the limit of {self._limits.operations_max} operations and "
+                f"{self._limits.frame_bytes_max} bytes. Nothing of it will be written.",
+                detail={"count": len(self.keys), "bytes": self._bytes},
+                hint="That limit also holds with atomic=False. Use several batches, or put_many and delete_many, which "
+                "are split as needed but are not atomic.",
+            )
+        return len(self.keys)
+
+    def _count(self, start: int, size: int) -> None:
+        """Count the operations from `start` on, which have `size` bytes. Raises BatchTooLarge."""
+        self._bytes += size
+        count_max, bytes_max = self._limits.operations_max, self._limits.frame_bytes_max
+        if len(self.keys) <= count_max and self._bytes <= bytes_max:
+            return
+        start = start if self._last_sizes else 0
+        for key, value in zip(self.keys[start:], self.values[start:], strict=True):
+            self._last_bytes += len(key) + len(value) - self._last_sizes.get(key, 0)
+            self._last_sizes[key] = len(key) + len(value)
+        if not self._counts_keys_once or len(self._last_sizes) > count_max or self._last_bytes > bytes_max:
+            self._is_refused = True
+            self._require_open()
+        if len(self.keys) > 2 * count_max or self._bytes > 2 * bytes_max:
+            self._drop_overwritten()
+
+    def _drop_overwritten(self) -> None:
+        kept = sorted({key: index for index, key in enumerate(self.keys)}.values())
+        deletes, ttls_ms = {*self._deletes}, self._ttls_ms
+        self._deletes = [new for new, old in enumerate(kept) if old in deletes]
+        self._ttls_ms = {new: ttls_ms[old] for new, old in enumerate(kept) if old in ttls_ms}
+        self.keys, self.values = [self.keys[old] for old in kept], [self.values[old] for old in kept]
+        self._bytes, self._last_bytes, self._last_sizes = self._last_bytes, 0, {}
 
 
 def ttl_column(ttl: Ttls, count: int) -> list[int]:

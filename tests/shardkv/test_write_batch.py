@@ -1,11 +1,14 @@
 """A `WriteBatch` keeps what was added, in order, and takes nothing of what it refuses."""
 
 import pickle
+import random
+from operator import methodcaller
 
 import pytest
 
-from shardkv.errors import InvalidArgument
-from shardkv.write_batch import DELETE, PUT, WriteBatch
+from shardkv.errors import BatchTooLarge, InvalidArgument
+from shardkv.limits import Limits
+from shardkv.write_batch import DELETE, PUT, BoundedBatch, WriteBatch
 
 
 def test_kinds_are_one_number_when_all_operations_are_alike_and_a_byte_each_otherwise() -> None:
@@ -62,3 +65,43 @@ def test_a_pickle_of_an_earlier_version_loads():
     batch.put("later", "w", ttl=1)
     assert (batch.keys, batch.ttls_ms) == ([b"k", b"later"], [0, 1000])
     assert pickle.loads(pickle.dumps(batch)).ttls_ms == [0, 1000]
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_batch_is_refused_whole_at_the_operation_that_exceeds_the_limit(shared_cluster, atomic):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace()) as db:
+        with pytest.raises(BatchTooLarge), db.batch(atomic=atomic) as batch:
+            batch.put_many(map(str, range(10_000)), [""] * 10_000)
+            for key in "more", "and more":
+                with pytest.raises(BatchTooLarge, match="limit of 10000 operations"):
+                    batch.delete(key)
+        assert (len(batch), db.count()) == (10_001, 0)
+
+
+def effects_of(batch):
+    kinds = batch.kinds if isinstance(batch.kinds, bytes) else [batch.kinds] * len(batch)
+    return dict(zip(batch.keys, zip(kinds, batch.values, batch.ttls_ms or [0] * len(batch), strict=True), strict=True))
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_bounded_batch_stays_small_and_has_the_effects_of_all_its_operations(seed):
+    rng, limits = random.Random(seed), Limits(operations_max=8, frame_bytes_max=100)
+    bounded, plain, keys = BoundedBatch(limits, None, counts_keys_once=True), WriteBatch(), rng.randint(2, 9)
+    for _ in range(200):
+        key, value = str(rng.randrange(keys)), bytes(rng.randrange(22))
+        add = rng.choice(
+            [
+                methodcaller("delete", key),
+                methodcaller("put", key, value, ttl=rng.choice([None, 1, 2])),
+                methodcaller("put_many", [key, "0"], [value, b""]),
+            ]
+        )
+        add(plain)
+        effects = effects_of(plain)
+        if len(effects) > 8 or sum(len(key + value) for key, (_, value, _) in effects.items()) > 100:
+            with pytest.raises(BatchTooLarge):
+                add(bounded)
+            break
+        add(bounded)
+        assert effects_of(bounded) == effects
+        assert len(bounded) <= 16 and sum(map(len, bounded.values)) <= 200

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Literal, overload
+from typing import Literal, overload
 
 from shardkv.base.units import Ttl, Ttls
 from shardkv.client.blocking.client_base import ClientBase
@@ -10,9 +10,10 @@ from shardkv.client.core import requests
 from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, starts_as_transaction
 from shardkv.client.core.partial import PartialDict, wants_partial
 from shardkv.errors import BatchTooLarge, ShardKVError
+from shardkv.limits import are_provisional
 from shardkv.transactions.arguments import to_keys
 from shardkv.transactions.blocking import drive
-from shardkv.write_batch import Text, WriteBatch
+from shardkv.write_batch import BoundedBatch, Text, WriteBatch
 
 
 class ClientBatches[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):
@@ -181,9 +182,12 @@ class ClientBatches[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBas
     ) -> Iterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply all or none of them at exit. An exception discards them.
 
-        `if_versions`, `atomic`: as in `write`.
+        `if_versions`, `atomic`: as in `write`. The put or delete that exceeds a limit raises BatchTooLarge, and
+        nothing of the batch is written.
         """
         self._check_open()
-        batch: WriteBatch[Any] = WriteBatch(codec=self._codec)
+        if are_provisional(self._limits):  # the cluster may have higher ones
+            self._run_one(requests.ping(), timeout)
+        batch = BoundedBatch(self._limits, self._codec, counts_keys_once=atomic)
         yield batch
         self.write(batch, if_versions=if_versions, atomic=atomic, timeout=timeout)
