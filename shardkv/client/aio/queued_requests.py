@@ -1,4 +1,7 @@
-"""`QueuedRequests`: the way of a batch, a page or a count through the windows. `QueuedWatch`: that of a new watch."""
+"""`QueuedRequests`: the way of a call through the windows. `QueuedWatch`: that of a new watch.
+
+Invariant: every kind of call waits in a window. Only calls on one key pass them, while there are few of those.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -8,13 +11,14 @@ from typing import cast
 from shardkv.client.aio.place import PLACE, Place, obstacle_in
 from shardkv.client.aio.queued_call import FIXED_PLACES, QueuedCall
 from shardkv.client.aio.window import Window, now
-from shardkv.client.aio.windows import REQUEST_BYTES, ROW_BYTES, WindowName, measure
+from shardkv.client.aio.windows import FREE_BYTES, REQUEST_BYTES, ROW_BYTES, WindowName, measure
 from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
 from shardkv.client.core.retries import Attempts
-from shardkv.client.core.scan_many import ManyPagesCall
+from shardkv.client.core.transaction_calls import ClaimCall
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardKVError
 from shardkv.wire.frames import Message, Read
 from shardkv.wire.messages import Count
+from shardkv.wire.operations import work_of
 from shardkv.wire.spans import is_one_key
 
 
@@ -38,7 +42,7 @@ class QueuedRequests(QueuedCall):
     async def wait(self, attempts: Attempts) -> None:
         """Wait for a place for the next calls, or fail them. A retry keeps its place, unless it has an obstacle."""
         calls = attempts.next_calls
-        if not calls:
+        if not calls or isinstance(calls[0], ClaimCall):  # `QueuedTransaction` has given that its turn
             return
         obstacle = obstacle_in(calls[0].error)
         if obstacle is not None and (place := PLACE.get()) and place.is_brief:  # also that of a transaction
@@ -46,19 +50,21 @@ class QueuedRequests(QueuedCall):
             self._place = None
         elif self._place or calls[0].error is not None:
             return
-        if (request := _request_of(calls[0])) is None:
-            return
+        request = _request_of(calls[0])
+        kind = calls[0].op.name if type(calls[0]) is ClientCall else type(calls[0])
+        if type(calls[0]) is ClientCall and work_of(calls[0].request()) is None:
+            self.note_begun()  # like the servers, refuse no call that keeps or frees something
         (cost, size_class), since = measure(request), now()
-        for other in filter(None, map(_request_of, calls[1:])):
+        for other in map(_request_of, calls[1:]):
             cost += measure(other)[0]
         keys = (calls[0].rows.keys[0],) if isinstance(calls[0], RowsCall) and calls[0].rows.keys else ()
         try:
-            place = self._place = await self._take(type(calls[0]), request, cost, size_class, keys, obstacle)
+            place = self._place = await self._take(kind, request, cost, size_class, keys, obstacle)
         except ShardKVError as error:
             attempts.abort(error.with_traceback(None))  # a cycle would keep its rows until the next collection
         else:
             attempts.deadline += now() - since
-            for each in filter(None, map(_request_of, calls)):
+            for each in map(_request_of, calls):
                 place.mark(each)
 
     def try_ahead(self, call: ClientCall) -> bool:
@@ -116,15 +122,15 @@ class QueuedWatch(QueuedCall):
         self._end(place, None)
 
 
-def _request_of(call: ClientCall) -> Message | None:
-    """Return the next request of a call. None: it needs no window."""
-    if isinstance(call, RowsCall):
-        return call.rows
-    return cast(Message, call.message) if isinstance(call, PageCall | CountCall | ManyPagesCall) else None
+def _request_of(call: ClientCall) -> Message:
+    """Return the next request of a call."""
+    return call.rows if isinstance(call, RowsCall) else cast(Message, call.message)
 
 
 def free_cost(call: ClientCall) -> int:
-    """Return the bytes that a call on one key takes from `Windows.free_bytes`. 0 for any other call."""
+    """Return the bytes that a call takes from `Windows.free_bytes`. Unless it is on one key, they are never free."""
     if type(call) is WriteCall:
         return ROW_BYTES + len(call.rows.keys[0]) + len(call.rows.values[0])
-    return ROW_BYTES + len(call.rows.keys[0]) if type(call) is ReadCall else 0
+    if type(call) is ReadCall:
+        return ROW_BYTES + len(call.rows.keys[0])
+    return 0 if call.is_of_transaction else FREE_BYTES + 1

@@ -6,7 +6,7 @@ from shardkv.client.core.calls import CallState, ClientCall
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import OutcomeUnknown, RemoteProtocolError, RouterUnavailable, ShardKVError, from_wire
 from shardkv.wire.frames import SESSION_ID_BYTES, Request
-from shardkv.wire.messages import NOTHING, DeletePlace, DeleteRange, DeleteRangeReply, Op
+from shardkv.wire.messages import DeletePlace, DeleteRange, DeleteRangeReply, Op
 
 
 class DeleteRangeCall(ClientCall):
@@ -21,7 +21,7 @@ class DeleteRangeCall(ClientCall):
     """
 
     def __init__(self, start: bytes, stop: bytes | None, limit: int | None) -> None:
-        super().__init__(Op.DELETE_RANGE, NOTHING, DeleteRangeReply.decode)
+        super().__init__(Op.DELETE_RANGE, DeleteRange(start, stop, limit), DeleteRangeReply.decode)
         self.range = start, stop
         self._start = start
         self._stop = stop

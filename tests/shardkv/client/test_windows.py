@@ -1,8 +1,10 @@
 """Calls wait in the asyncio client. The simulation's scenarios/windows.py has the cases that depend on time."""
 
 import asyncio
+import pkgutil
 from dataclasses import dataclass
 from functools import partial, wraps
+from importlib import import_module
 from itertools import batched
 from math import inf
 from unittest.mock import Mock
@@ -10,10 +12,13 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
+from shardkv.client import core
 from shardkv.client.aio import window, windows
+from shardkv.client.aio.place import PLACE
 from shardkv.client.aio.queued_transaction import QueuedTransaction
+from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.aio.window import LoopTick, Window
-from shardkv.client.core.calls import PageCall
+from shardkv.client.core.calls import ClientCall, PageCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.buffered_write import DELETION
@@ -21,7 +26,8 @@ from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.footprint import Footprint, changed
 from shardkv.transactions.retries import Retries, origin_of
 from shardkv.transport.channel import _ChannelProtocol
-from shardkv.wire.messages import ScanRequest
+from shardkv.wire.messages import Op, ScanRequest
+from shardkv.wire.operations import OPERATIONS
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from tests.worlds.waiting import async_until
 
@@ -132,6 +138,7 @@ CALLS = {
     "scan": scan,
     "scan_many": lambda db: db.scan_many(["a", "b"]),
     "count": lambda db: db.count(),
+    "delete_range": lambda db: db.delete_range(prefix="user:"),
     "transact": lambda db: db.transact(put_in),
     "overlapping reads": lambda db: db.transact(read_twice),
     "atomic batch": lambda db: db.write(batch()),
@@ -162,6 +169,59 @@ async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
             await CALLS[name](db)
         assert await db.get("key") is None
     assert db._transport.windows.are_empty
+
+
+async def in_a_snapshot(db):
+    async with await db.snapshot() as snapshot:
+        await snapshot.get("key")
+        await snapshot.count()
+        await snapshot.scan_many(["a", "b"])
+        await scan(snapshot)
+        await read_a_partition(db, snapshot)
+
+
+async def read_a_partition(db, snapshot=None):
+    (first, *_) = await (snapshot or db).partitions()
+    return [row async for row in db.scan_partition(first)]
+
+
+def kinds_of(base):
+    return {base}.union(*map(kinds_of, base.__subclasses__()))
+
+
+async def test_every_kind_of_call_waits_in_a_window(db, monkeypatch):
+    """A new subclass of ClientCall, or a new operation of applications, needs a call here."""
+    placed, unplaced, exchange = set(), set(), AsyncTransport.exchange
+
+    async def note_places(transport, calls, *arguments):
+        for call in calls:
+            (placed if PLACE.get() else unplaced).update([*type(call).__mro__, getattr(call, "op", None)])
+        await exchange(transport, calls, *arguments)
+
+    (batch_in_one_shard := WriteBatch()).put("key", "")
+    for module in pkgutil.walk_packages(core.__path__, f"{core.__name__}."):
+        import_module(module.name)
+    monkeypatch.setattr(AsyncTransport, "exchange", note_places)
+    async with db:
+        db._transport.windows.free_bytes = 0  # as in a crowd
+        for call in *(CALLS[name] for name in CALLS if name != "overlapping reads"), in_a_snapshot, read_a_partition:
+            await call(db)
+        await db.transact(lambda tx: tx.get("key"))
+        await db.write(batch_in_one_shard)
+        await db.get_many(["key", "other"], on_shard_error="partial")
+        await db.get("key")
+        await db.delete_range(prefix="user:")
+        await db.status()
+        await db.ping()
+        await db._has_loss(b"a", b"b")
+        await db._ask_lock_position(b"lock", bytes(16), 0)
+        retries = db._retries(None)
+        await db._sender(retries)(ClaimRequest(ClaimKind.CHECK, b"", [b"absent"], [0], [], []), 60)
+    classes = {kind for kind in kinds_of(ClientCall) if kind.__module__.startswith("shardkv.")}
+    operations = {op for op, kind in OPERATIONS.items() if kind.right in ("read", "write")}
+    # `QueuedWatch` has tests of its own. A release follows a reservation, and a holder of one never waits (O18).
+    assert classes | operations - {Op.WATCH, Op.RELEASE} <= placed
+    assert not unplaced
 
 
 async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
@@ -288,7 +348,7 @@ async def test_a_call_from_another_loop_is_refused_and_leaves_no_window_behind(d
         await db.ping()
         with pytest.raises(InvalidArgument, match="another event loop"):
             await asyncio.to_thread(asyncio.run, db.count())
-        assert not db._transport.windows.by_name
+        assert [name.kind for name in db._transport.windows.by_name] == ["PING"]
 
 
 def test_functions_with_one_decorator_have_different_origins():
