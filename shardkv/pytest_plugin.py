@@ -1,7 +1,7 @@
 """The pytest plugin of shardkv, with the fixture `shardkv_cluster`: a real cluster for tests.
 
-The cluster starts with the first test that uses it, and stops after the last one. Each test gets an empty keyspace.
-After each test, paused nodes are resumed and added nodes are removed.
+The cluster starts with the first test that uses it, and stops after the last one. Each test gets an empty keyspace,
+which is also the default of its clients. After each test, paused nodes are resumed and added nodes are removed.
 
 pytest imports this module in every run, and reads each of its names. That would resolve a `lazy from`, so what only a
 running cluster needs is named by its module.
@@ -24,6 +24,7 @@ import pytest
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
 lazy import shardkv.base.interpreter
 lazy import shardkv.client.core.arguments
+lazy import shardkv.client.core.cluster_bond
 lazy import shardkv.launcher.processes
 lazy import shardkv.launcher.running_cluster
 lazy import shardkv.launcher.state
@@ -39,10 +40,24 @@ restart_most_ms = 100  # however often the tests kill a node
 [engine]
 durability = "os"
 """
+ROUTER_VARIABLE = "SHARDKV_ROUTER"
+CLUSTER_VARIABLES = (
+    ROUTER_VARIABLE,
+    "SHARDKV_CLUSTER_ID",
+    "SHARDKV_USER",
+    "SHARDKV_PASSWORD",
+    "SHARDKV_CA_FILE",
+    "SHARDKV_SECRET_FILE",
+)
+"""They name the cluster that a program really uses, and how to get into it."""
 
 
 class ShardkvCluster:
     """A running cluster with an empty keyspace: the value of the fixture `shardkv_cluster`.
+
+    During the test, a client or command without an address uses this keyspace, also in a subprocess: the fixture sets
+    `SHARDKV_ROUTER`, and removes the variables for the login, CA, secret and id of another cluster. Such a client that
+    was created earlier, as at import, raises ClusterMismatch instead of connecting to that one.
 
     The cluster starts once per test run, and with pytest-xdist once per worker. It runs with the durability `os`:
     killing a node loses nothing, but writes are faster than in production. Set these in `pytest.ini`, or under
@@ -169,6 +184,35 @@ class ShardkvCluster:
         raise LaunchError(f"Node {name} was not restarted within {TIMEOUT_S:g} s.", hint=f"See {self.data_dir}/logs.")
 
 
+class _DefaultCluster:
+    """Points the environment at the newest open block. Blocks of different scopes may end in any order."""
+
+    def __init__(self) -> None:
+        self._urls: list[str] = []
+        self._patch = pytest.MonkeyPatch()
+
+    @contextlib.contextmanager
+    def at(self, url: str) -> Iterator[None]:
+        self._urls.append(url)
+        self._apply()
+        try:
+            yield
+        finally:
+            self._urls.remove(url)
+            self._apply()
+
+    def _apply(self) -> None:
+        self._patch.undo()
+        if self._urls:
+            for name in CLUSTER_VARIABLES:
+                self._patch.delenv(name, raising=False)
+            self._patch.setenv(ROUTER_VARIABLE, self._urls[-1])
+            self._patch.setattr(shardkv.client.core.cluster_bond.ClusterBond, "is_in_test", True)
+
+
+_DEFAULT_CLUSTER = _DefaultCluster()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("shardkv_nodes", "Storage nodes of the cluster behind the fixture shardkv_cluster.", default="3")
     parser.addini("shardkv_replicas", "Copies of each shard in that cluster: 1, 3 or 5.", default="1")
@@ -186,7 +230,7 @@ def _shardkv_running(
     options += ["--replicas", str(pytestconfig.getini("shardkv_replicas"))]
     config.write_text(CONFIG)
     pid = os.getpid()
-    with output.open("wb") as file:
+    with _DEFAULT_CLUSTER.at(""), output.open("wb") as file:
         launcher = subprocess.Popen(
             [shardkv.base.interpreter.python_executable(), "-P", "-m", "shardkv", "cluster", "up", *options],
             stdin=subprocess.DEVNULL,
@@ -197,7 +241,9 @@ def _shardkv_running(
             env={**shardkv.base.interpreter.python_environment(), shardkv.launcher.up.PARENT_VARIABLE: str(pid)},
         )
     try:
-        yield _wait_serving(launcher, data_dir, output, int(nodes)), data_dir, itertools.count(1)
+        with _DEFAULT_CLUSTER.at(""):
+            address = _wait_serving(launcher, data_dir, output, int(nodes))
+        yield address, data_dir, itertools.count(1)
     finally:
         if os.getpid() == pid:  # a forked child leaves the cluster to its parent
             launcher.terminate()
@@ -236,14 +282,15 @@ def _with_new_keyspace(address: str, data_dir: Path, numbers: Iterator[int]) -> 
         raise LaunchError(f"The data directory {data_dir} of the cluster for the tests was deleted or moved.")
     pid, cleanup = os.getpid(), contextlib.ExitStack()
     keyspace = f"test-{pid}-{next(numbers)}"  # forked children continue with the same numbers
-    with _admin(address) as admin:
-        admin.create_keyspace(keyspace)
-    cleanup.callback(_drop, address, keyspace)
-    try:
-        yield ShardkvCluster(address, keyspace, data_dir, cleanup)
-    finally:
-        if os.getpid() == pid:
-            cleanup.close()
+    with _DEFAULT_CLUSTER.at(f"shardkv://{address}/{keyspace}"):
+        with _admin(address) as admin:
+            admin.create_keyspace(keyspace)
+        cleanup.callback(_drop, address, keyspace)
+        try:
+            yield ShardkvCluster(address, keyspace, data_dir, cleanup)
+        finally:
+            if os.getpid() == pid:
+                cleanup.close()
 
 
 def _drop(address: str, keyspace: str) -> None:

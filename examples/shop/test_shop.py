@@ -15,8 +15,7 @@ TEA = {"sku": "tea", "name": "Green tea", "price": "4.50", "stock": 5}
 
 
 @pytest.fixture
-def web(shardkv_cluster, monkeypatch):
-    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
+def web(shardkv_cluster):
     with TestClient(app) as client:
         client.put("/products", json=TEA).raise_for_status()
         yield client
@@ -43,7 +42,6 @@ def test_a_shutdown_waits_for_the_order_that_is_being_shipped(shardkv_cluster, m
         await ship(tx, job)
 
     monkeypatch.setattr("shop.ship", ship_during_the_shutdown)
-    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
     with TestClient(app) as web:
         web.put("/products", json=TEA).raise_for_status()
         buy(web, "ann").raise_for_status()
@@ -72,7 +70,6 @@ def test_shipped_orders_reach_the_statement_of_their_customer(web, shardkv_clust
 
 def test_the_stock_check_announces_what_runs_low(shardkv_cluster, monkeypatch):
     monkeypatch.setattr("shop.STOCK_CHECK", Periodic("stock", STOCK_CHECK.payload, every=0.1))
-    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{shardkv_cluster.address}/{shardkv_cluster.keyspace}")
     with shardkv_cluster.client().topic("low stock").subscribe() as low, TestClient(app) as web:
         web.put("/products", json=TEA | {"sku": "assam", "name": "Assam"}).raise_for_status()
         web.put("/products", json=TEA | {"stock": 4}).raise_for_status()

@@ -85,3 +85,50 @@ def test_nodes_can_be_wiped_only_with_replicas(pytester: pytest.Pytester, replic
     )
     done = pytester.runpytest_subprocess("-p", "no:xdist")
     done.stdout.fnmatch_lines(["*1 passed in*" if replicas == 3 else "E*node-1 has the only copy*"])
+
+
+WITHOUT_ADDRESS = """
+import os, subprocess, sys
+import pytest
+from shardkv import Client, ClusterMismatch
+
+REAL = os.environ["SHARDKV_ROUTER"]
+at_import = Client()
+
+@pytest.fixture(scope="class")
+def catalog(shardkv_cluster_factory):
+    with shardkv_cluster_factory() as cluster:
+        yield cluster
+
+class TestInside:
+    def test_clients_and_commands(self, catalog, shardkv_cluster):
+        with Client() as db:
+            db.put("client", "")
+        subprocess.run([sys.executable, "-m", "shardkv", "put", "command", ""], check=True)
+        assert shardkv_cluster.client().count() == 2
+        with Client(REAL) as db:
+            assert db.get("key") == b"real"
+        with pytest.raises(ClusterMismatch, match="created before the test"):
+            at_import.delete("key")
+
+    def test_the_wider_block_applies_again(self, catalog):
+        with Client() as db:
+            assert (db.keyspace, db.count()) == (catalog.keyspace, 0)
+
+def test_outside():
+    assert os.environ["SHARDKV_ROUTER"] == REAL and os.environ["SHARDKV_CLUSTER_ID"]
+    with at_import:
+        assert at_import.count() == 1
+"""
+
+
+@pytest.mark.long
+def test_a_client_without_an_address_never_uses_the_real_cluster(pytester, shared_cluster, monkeypatch) -> None:
+    keyspace = shared_cluster.new_keyspace()
+    with shared_cluster.client(keyspace=keyspace) as db:
+        db.put("key", "real")
+        monkeypatch.setenv("SHARDKV_CLUSTER_ID", db._locator.bond_fields[0])
+    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{shared_cluster.address}/{keyspace}")
+    pytester.makeini("[pytest]\nshardkv_nodes = 1\n")
+    pytester.makepyfile(WITHOUT_ADDRESS)
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=3)

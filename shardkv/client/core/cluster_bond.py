@@ -19,7 +19,7 @@ import logging
 import time
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import Any
+from typing import Any, ClassVar
 
 from shardkv.base.backoff import backoff_s
 from shardkv.errors import ClusterMismatch, RouterUnavailable, UnavailableError
@@ -38,6 +38,11 @@ Answers = dict[Address, str | None]
 
 class ClusterBond:
     """Threads share it. It has no lock, because a signal handler may connect, too."""
+
+    is_in_test: ClassVar[bool] = False
+    """Set by the pytest plugin while its cluster is the default one."""
+    has_real_default = False
+    """Whether the client got no address, outside such a test. It must not connect during one."""
 
     def __init__(self, cluster_id: str | None = None, *, stays: bool = False, folder: ClusterFolder | None = None):
         self.cluster_id = cluster_id
@@ -68,6 +73,11 @@ class ClusterBond:
         Raises UnavailableError if it should skip the address, and ClusterMismatch if no other is left to try.
         """
         where = format_address(*address)
+        if self.has_real_default and self.is_in_test:
+            raise ClusterMismatch(
+                f"This client was created before the test, so it would use {where} instead of the test's cluster.",
+                hint="Create it during the test, or replace it with shardkv_cluster.client().",
+            )
         is_first_answer = answers.get(address) is None
         found = answers[address] = hello.cluster_id
         if self.folder is not None:

@@ -105,6 +105,7 @@ def to_target(
     """
     if isinstance(addresses, Target):
         return addresses
+    is_default = addresses is None
     if addresses is None:
         addresses, data_dir = default_cluster()
     found, url = split_urls(addresses)
@@ -125,6 +126,7 @@ def to_target(
         cluster_id = url.get("cluster_id") or variables.get(ID_VARIABLE) or None
     folder = None if data_dir is None else ClusterFolder(data_dir)
     bond = ClusterBond(_to_cluster_id(cluster_id), stays=cluster_id is not None, folder=folder)
+    bond.has_real_default = is_default and not bond.is_in_test
     login, client_name = _to_login(user, password), url.get("client_name", "")
     me = Identity("client", "python", tls=tls, login=login, bond=bond, client_name=client_name)
     options = {name: url[name] for name in URL_OPTIONS if name in url}
