@@ -4,7 +4,8 @@ They are configured in the section `[limits]` of a configuration file; the value
 bytes, times in milliseconds.
 """
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
+from functools import cache
 from typing import Annotated, Any
 
 import msgspec
@@ -16,6 +17,8 @@ Count = Annotated[int, msgspec.Meta(ge=1)]
 
 SHARDS_MAX = 65_536
 """Maximum number of shards of a new keyspace. A metadata process computes all of them each time it places some."""
+REDIS_KEYS_MAX = 100_000
+"""Maximum number of keys in a transaction of a Redis client, unless `operations_max` is even higher."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +34,8 @@ class Limits:
     hello_bytes_max: Count = 4 * KIB
     """Maximum size of a frame body before the hello was accepted."""
     operations_max: Count = 10_000
-    """Maximum number of keys or operations in a request."""
+    """Maximum number of keys or operations in a request. Redis's MULTI and MSET may have ten times as many, up to
+    100,000."""
     requests_in_flight_max: Count = 4_096
     """Maximum number of unanswered requests on the connection of a router or node. The server then stops reading it.
     While they make no progress, it reads up to 16 times as many, because they may be waiting for a later one."""
@@ -109,6 +113,12 @@ def adopt_limits(limits: Limits, announced: list[int] | None) -> None:
 def are_provisional(limits: Limits) -> bool:
     """Return whether these are the defaults of a client that has not received a hello yet."""
     return isinstance(limits, AdoptedLimits) and not hasattr(limits, "is_known")
+
+
+@cache
+def for_redis_transactions(limits: Limits) -> Limits:
+    """Return the limits of a Redis client's transaction. They are higher, since redis-py makes each pipeline one."""
+    return replace(limits, operations_max=max(limits.operations_max, min(10 * limits.operations_max, REDIS_KEYS_MAX)))
 
 
 def reserved_connections(connections_max: int) -> int:

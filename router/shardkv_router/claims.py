@@ -11,7 +11,7 @@ from itertools import chain, groupby
 from msgspec.structs import replace
 
 from shardkv.errors import FINAL_REFUSALS, ShardKVError, TransactionConflict
-from shardkv.limits import Limits
+from shardkv.limits import Limits, for_redis_transactions
 from shardkv.topology.coverage import with_epochs
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.parts import Placed, by_node, by_shard
@@ -162,7 +162,7 @@ class Claims:
             rows.versions += answer.versions
             rows.ttls += answer.ttls
             rows.first_id = answer.first_id
-        check_key_count(len(rows.keys), self._limits)
+        check_key_count(len(rows.keys), for_redis_transactions(self._limits))
         return fit_into_frame(rows, self._limits)
 
     async def release(self, view: KeyspaceView, request: Release) -> bool:

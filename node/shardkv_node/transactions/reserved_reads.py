@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
+from shardkv.limits import for_redis_transactions
 from shardkv.wire.frames import LARGE_BYTES
 from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
 from shardkv_node.ownership import ServingPeriod
@@ -44,7 +45,7 @@ class ReservedRead:
                 period.require_open()
                 if step.ends_with(self._read(reservation, key)):
                     await asyncio.sleep(0)
-            check_key_count(len(self.rows.keys), self._context.limits)
+            check_key_count(len(self.rows.keys), for_redis_transactions(self._context.limits))
         for _, part, reservation in parts:
             await self._require_expired(part, reservation, deadline)
 

@@ -122,7 +122,7 @@ def test_fields_of_wrong_types_raise_nothing_but_what_is_declared(kind: int, fie
 
 def test_no_column_with_far_more_rows_than_a_request_has_is_built() -> None:
     keys = [b""] * (COLUMN_LENGTH_HARD_MAX + 1)
-    assert 10 * DEFAULT_LIMITS.operations_max >= COLUMN_LENGTH_HARD_MAX, "decoding holds up everyone else"
+    assert 11 * DEFAULT_LIMITS.operations_max > COLUMN_LENGTH_HARD_MAX, "decoding holds up everyone else"
     with pytest.raises(UNDECODABLE, match="length"):
         decode_request(encode(Read(1, 0, 0, None, keys)))
 

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from shardkv.errors import AuthError, KeyspaceFull, ReadOnly, RequestError, ShardKVError, is_behind
+from shardkv.limits import Limits, for_redis_transactions
 from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.security.access import Rights
@@ -171,6 +172,10 @@ class RedisConnection(TextConnection):
         self._crowd: Crowd | None = None
         """Set only while it has nothing left to run or send, apart from a command in that crowd."""
         self._last_in_crowd = b""
+
+    @property
+    def transaction_limits(self) -> Limits:
+        return for_redis_transactions(self.limits)
 
     def data_received(self, data: bytes) -> None:
         crowd, server = self._crowd or self._find_crowd(), self._server

@@ -7,14 +7,15 @@ whatever the service refuses creates nothing.
 """
 
 from collections.abc import Sequence
+from copy import copy
 from functools import partial
 from itertools import repeat
 from typing import Any
 
-from shardkv.errors import ShardKVError, UnknownKeyspace
-from shardkv.limits import Limits
+from shardkv.errors import BatchTooLarge, ShardKVError, UnknownKeyspace
+from shardkv.limits import Limits, for_redis_transactions
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Request, Write, refused
-from shardkv.wire.messages import Context, Op
+from shardkv.wire.messages import LARGE_COMMITS, Context, Op
 from shardkv_router.presence import Presence
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
@@ -23,6 +24,9 @@ from shardkv_router.protocols.steps import Steps, call_frame, checked, error_in,
 
 DATABASES = 16
 CONTEXTS = {number: Context(number, str(number or "default"), None, None) for number in range(DATABASES)}
+WITHOUT_MULTI_HINT = (
+    "If it need not be atomic, send single commands without MULTI. In redis-py, use pipeline(transaction=False)."
+)
 
 
 class Database:
@@ -34,6 +38,8 @@ class Database:
         self.server = server
         self.backend = server.backend
         self.limits = limits
+        self.request_keys_max = limits.operations_max
+        """The keys of one read, also where `limits` allow a transaction more."""
         self.login = login
         self.presence = presence or Presence()
         self.number = number
@@ -42,6 +48,23 @@ class Database:
     def other(self, number: int) -> Database:
         """Return another database for the same connection."""
         return Database(self.server, self.limits, self.login, number, self.presence)
+
+    def for_transaction(self, keys: int) -> Database:
+        """Return this database with the limits for a transaction on this many keys. Raises BatchTooLarge."""
+        if keys <= self.limits.operations_max:
+            return self
+        limits, reason = for_redis_transactions(self.limits), ""
+        nodes = self.backend.topology.members
+        if old := sorted(name for name, node in nodes.items() if not node.features & LARGE_COMMITS):
+            limits, reason = self.limits, f" until {old[0]} runs the new release"
+        if keys > limits.operations_max:
+            raise BatchTooLarge(
+                f"The transaction has {keys} keys; the limit is {limits.operations_max}{reason}. Nothing was written.",
+                hint="Split it into several transactions.",
+            )
+        wider = copy(self)
+        wider.limits = limits
+        return wider
 
     def send(self, frame: Request) -> Steps[Any]:
         """Return the reply to a frame, which may be an error. None: it is no write, and there is no keyspace yet."""

@@ -4,8 +4,9 @@ from collections.abc import Callable, Mapping
 from itertools import chain
 from typing import Any
 
+from shardkv.errors import BatchTooLarge, DiskFull
 from shardkv.limits import Limits
-from shardkv_router.protocols.redis.database import Database
+from shardkv_router.protocols.redis.database import WITHOUT_MULTI_HINT, Database
 from shardkv_router.protocols.redis.draft import Row
 from shardkv_router.protocols.redis.drafting import Commands
 from shardkv_router.protocols.redis.parser import WORD_OVERHEAD_BYTES, Words
@@ -15,10 +16,10 @@ from shardkv_router.protocols.steps import Steps, in_slices
 
 
 class Multi:
-    """Watched keys and queued commands. Together they are at most as large as a frame."""
+    """Watched keys and queued commands. They may take the memory of two frames, so that they can fill one."""
 
     def __init__(self, limits: Limits) -> None:
-        self._limits = limits
+        self._bytes_max = 2 * limits.frame_bytes_max
         self.reset()
 
     def reset(self) -> str:
@@ -82,12 +83,16 @@ class Multi:
             if self._watched_databases - {db.number}:
                 raise RedisError("A transaction covers one database, but keys of another one are watched.")
             results = None if self._watch_failed else (yield from run(self._queued, self._watched))
+        except (BatchTooLarge, DiskFull) as error:
+            error.hint = f"{error.hint} {WITHOUT_MULTI_HINT}".lstrip()
+            raise
         finally:
             self.reset()
         return NO_ARRAY if results is None else results
 
     def _hold(self, words: Words) -> None:
         size = self.held_bytes + sum(map(len, words)) + WORD_OVERHEAD_BYTES * (len(words) + 2)
-        if size > self._limits.frame_bytes_max:
-            raise RedisError(f"The transaction is larger than the limit of {self._limits.frame_bytes_max} bytes.")
+        if size > self._bytes_max:
+            problem = f"The transaction is larger than the limit of {self._bytes_max} bytes."
+            raise RedisError(f"{problem} {WITHOUT_MULTI_HINT}")
         self.held_bytes = size

@@ -33,6 +33,8 @@ def sent[T](
 
 def answer_to(db: Database, request: Message, deadline_ms: int | None) -> Steps[Any]:
     """Send one request. Raises ShardKVError, and TransactionConflict for every kind of conflict."""
+    if isinstance(request, Write | ClaimRequest):
+        deadline_ms = _deadline_for(db, request, deadline_ms)
     reply = yield from db.send(frame_for(request, deadline_ms))
     if reply is None:
         return _answer_of_empty_database(request)
@@ -42,6 +44,14 @@ def answer_to(db: Database, request: Message, deadline_ms: int | None) -> Steps[
         if error.detail.get("watched"):
             raise KeysWatched from error
         raise changed(error.detail.get("key")) from error
+
+
+def _deadline_for(db: Database, request: Write | ClaimRequest, deadline_ms: int | None) -> int | None:
+    """Give a large commit or claim the time that its keys would have in several requests."""
+    keys = len(request.keys) + (len(request.exclusive) if isinstance(request, ClaimRequest) else 0)
+    if keys <= db.request_keys_max:
+        return deadline_ms
+    return (deadline_ms or db.backend.options.command_timeout_ms) * keys // db.request_keys_max
 
 
 def _answer_of_empty_database(request: Message) -> Any:

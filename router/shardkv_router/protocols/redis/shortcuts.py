@@ -4,23 +4,31 @@ from time import time_ns
 from typing import Any
 
 from shardkv.base.units import format_number
-from shardkv.errors import InvalidNumber
+from shardkv.errors import BatchTooLarge, InvalidNumber
 from shardkv.wire.checks import DELETE, EXPIRE, INCR, check_keys
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
 from shardkv_router.protocols.redis import expiry, strings
 from shardkv_router.protocols.redis.counters import amount_of
-from shardkv_router.protocols.redis.database import DATABASES, Database
+from shardkv_router.protocols.redis.database import DATABASES, WITHOUT_MULTI_HINT, Database
 from shardkv_router.protocols.redis.draft import Draft, Row
-from shardkv_router.protocols.redis.execution import execute, is_atomic
+from shardkv_router.protocols.redis.execution import execute
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import NOT_AN_INTEGER, OVERFLOW, RedisError
 from shardkv_router.protocols.redis.transaction import OnDraft
 from shardkv_router.protocols.steps import Steps, checked, in_slices, let_others_run, partly_applied, write_error
 
+_IN_STEPS = (strings.mget, strings.exists, strings.delete)
+"""Outside a MULTI, these commands take any number of keys."""
+
 
 def on_draft(db: Database, run: OnDraft, words: Words) -> Steps[Any]:
     """Run a command that has no shortcut."""
-    results = yield from execute(db, [(run, words)], {})
+    try:
+        results = yield from execute(db, [(run, words)], {}, may_divide=run in _IN_STEPS)
+    except BatchTooLarge as error:
+        if run is strings.mset:
+            error.hint = f"{error.hint} {WITHOUT_MULTI_HINT}"
+        raise
     assert results is not None
     return results[0]
 
@@ -39,7 +47,7 @@ def delete(db: Database, words: Words) -> Steps[int]:
     distinct: dict[bytes, None] = {}
     yield from in_slices(words[1:], lambda some: distinct.update(dict.fromkeys(some)))
     keys, count = list(distinct), db.limits.operations_max
-    if len(keys) > 1 and is_atomic(db, len(keys)):
+    if 1 < len(keys) <= count and db.backend.options.redis_atomic:
         db.login.check_write(db.keyspace, keys)
         return (yield from on_draft(db, strings.delete, words))  # type: ignore[no-any-return]
     parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
