@@ -205,7 +205,8 @@ class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
     command_timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 5_000
     """Deadline of each read and write of a Redis or JSON client. Keep it within the client's own timeout."""
     lua: bool | Literal["owner"] = "owner"
-    """Which Redis clients may run Lua scripts. "owner": those of the cluster's owner. true: all. false: none."""
+    """Which Redis clients may run Lua scripts. "owner": those of the cluster's owner; others only the scripts of
+    redis-py's lock and django-redis's counters. true: all. false: none."""
     lua_workers: Annotated[int, msgspec.Meta(ge=1, le=256)] = 4
     """Maximum number of processes that run scripts, for each router."""
     lua_time_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 1_000
