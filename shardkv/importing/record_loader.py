@@ -141,7 +141,7 @@ def named_migrations(db: Client[bytes] | Snapshot[bytes], name: str) -> dict[str
 def adopt_migrations(db: Client[bytes], rules: RecordRules, parts: Iterable[InputPart], note: Note) -> None:
     """Give an empty table the finished migrations of the exports among the parts.
 
-    Raises InvalidArgument, without any effect, if a migration could then miss imported records, or change them twice.
+    Raises InvalidArgument, without any effect, if a migration that the table has begun or finished misses records.
     """
     exports = {frozenset(part.description.migrations): part.name for part in parts if part.description}
     if len(exports) > 1:
@@ -169,11 +169,8 @@ def adopt_migrations(db: Client[bytes], rules: RecordRules, parts: Iterable[Inpu
     schema = schema_of(rules.table())
     start, stop = schema.keys.records
     if any(map(schema.id_in, db.scan(start, stop, keys_only=True))):
-        raise InvalidArgument(
-            f"The records of {file} have passed the migration {', '.join(new)}, but the table {rules.name} has not, "
-            "and is not empty. That migration would change them again.",
-            hint=f"Run it on the table first. {IGNORE_MIGRATIONS}",
-        )
+        note(f"The table is not empty, so it does not take over the finished migration {', '.join(new)} of {file}.")
+        return
     done = msgspec.json.encode(MigrationProgress(next=start, stop=start, finished=True))
     db.put_many(dict.fromkeys(map(schema.keys.migration, new), done))
     note(f"Marked as finished, since the records of {file} have passed it: the migration {', '.join(new)}.")

@@ -21,10 +21,11 @@ from shardkv.cli.terminal import echo
 from shardkv.client.blocking.client import Client
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
-from shardkv.contrib.arrow.dataset import Dataset
+from shardkv.contrib.arrow.dataset import Dataset, table_schema
 from shardkv.contrib.arrow.doubts import LossWarning
 from shardkv.contrib.arrow.exporting import Exactness, ExportPlan, ExportProgress, read_plan, require_empty
 from shardkv.contrib.arrow.inference import INFER
+from shardkv.contrib.arrow.reading import ROW_COLUMNS
 from shardkv.contrib.arrow.schemas import DECIMAL, type_named
 from shardkv.contrib.arrow.table_files import EXPIRY_COLUMN
 from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
@@ -116,6 +117,10 @@ class ParquetCommand:
                 "a new folder with --no-snapshot; that export may have half a transaction."
             )
             raise
+        except InvalidArgument as error:
+            if "key" in error.detail and (name := self._options.table):
+                error.hint = f"Change the column with --types, or run `shardkv table export {name} FILE.parquet`."
+            raise
         except TryAgain as error:
             error.hint = f"{error.hint} To continue, repeat the command with --resume.".strip()
             raise
@@ -188,12 +193,13 @@ class ParquetCommand:
             migrations = patiently(lambda: finished_migrations(source, table.name, allow_loss=options.allow_loss))
             description = ExportDescription.of(table.definition, "parquet", migrations)
             exactness = Exactness(description=description, table=(table.name, table.definition))
+            # A field with the name of one of the export's own columns goes into EXACT_FIELDS.
+            fields = table_schema(table, types.names if types else [])
+            schema = pa.schema([field for field in fields if field.name not in (*ROW_COLUMNS, EXACT_FIELDS)])
         if exactness.table or options.schema == INFER:
             types = pa.schema([*(types or ()), EXPIRY_COLUMN])
         dataset = Dataset(partitions, schema, table=table, nulls=options.null, types=types, sample=options.sample)
         names = dataset.schema.names
-        if exactness.table and EXACT_FIELDS in names:  # a field of that name goes into the export's own column
-            dataset = dataset.select(name for name in names if name != EXACT_FIELDS)
         if EXPIRY not in names and (KEY in names or table is not None) and not options.allow_loss:
             exactness = Exactness(refuses_ttls=True)
         if options.schema == INFER:

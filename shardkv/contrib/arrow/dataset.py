@@ -92,7 +92,7 @@ class Dataset:
         if infers:
             schema = infer_schema(dict(sample_of(self.partitions, sample or SAMPLE_ROWS)), replaced.names)
         elif schema is None:
-            schema = EXACT if table is None else _table_schema(table, replaced.names)
+            schema = EXACT if table is None else table_schema(table, replaced.names)
         self.schema = to_schema(schema)
         for field in replaced:
             at = self.schema.get_field_index(field.name)
@@ -210,7 +210,7 @@ class Dataset:
         return ParquetExport(folder, self.partitions, columns, file_size, exactness or Exactness())
 
 
-def _table_schema(table: Table[Any], replaced: list[str]) -> pa.Schema:
+def table_schema(table: Table[Any], replaced: list[str]) -> pa.Schema:
     for name in decimal_columns(table):
         if name not in replaced:
             warn(

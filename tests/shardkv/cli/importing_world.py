@@ -41,7 +41,8 @@ class Importer:
         return json.loads(out)
 
     def refused(self, *words):
-        assert self._run(*words) == (2, ""), self.messages
+        code, out = self._run(*words)
+        assert code == 2 and "imported" not in json.loads(out or "{}"), self.messages
         return self.messages
 
     def rows(self):

@@ -147,7 +147,7 @@ def expiries(db, name):
     return [time.time() + (ttl or float("inf")) for _, _, ttl in rows]
 
 
-@pytest.mark.parametrize("seed", seeds(1, long=32))
+@pytest.mark.parametrize("seed", seeds(1, long=20, field_named_key=21))
 def test_random_records_come_back_from_every_format(db, command, seed, monkeypatch):
     draw = random.Random(seed)
     monkeypatch.setattr(parts, "BATCH_ROWS", draw.choice([7, 4000]))
@@ -299,6 +299,7 @@ def test_parquet_holds_an_integer_of_any_size(db, products, command):
     emptied(products)
     succeeded(command("table", "import", "products", "a.parquet"))
     assert products.get(2).stock == 2**70
+    assert "table export products FILE.parquet" in refused(export(command, "products", "folder"))
 
 
 def test_a_folder_of_exports_is_imported_without_their_descriptions(db, products, command):
@@ -321,17 +322,17 @@ def test_an_export_resumes_after_its_last_batch(db, products, command, monkeypat
     assert_restored(db, products)
 
 
-def test_migrations_never_miss_a_record_or_change_it_twice(db, products, command):
+def test_only_an_empty_table_takes_over_migrations_and_none_misses_a_record(db, products, command):
     def imported(*options):
         return command("table", "import", "products", "a.jsonl", *options)
 
     succeeded(command("table", "export", "products", "a.jsonl"))
     products.migrate(name="euros")
     assert "have not passed it" in refused(imported())
+    succeeded(imported("--ignore-migrations"))
     emptied(products)
     products.put(Product(9, "new"))
-    assert "is not empty" in refused(imported()) and products.count() == 1
-    succeeded(imported("--ignore-migrations"))
+    assert "is not empty" in succeeded(imported()).err and products.count() == 4
     assert db.get("products:!migration.cents") is None
     with pytest.raises(ZeroDivisionError):
         products.migrate(lambda each: 1 / 0, name="half")

@@ -339,9 +339,10 @@ def import_records(
     An unchanged file of `table export` needs no option, and its rows replace whole records, unless you pass --columns
     or --ignore. A text file needs its FILE.shardkv-export beside it for that. An edited file is read like any other.
 
-    An empty table takes over the finished migrations of the export, so that they do not run again. The import is
-    refused before its first row if the table and the export then differ in their finished migrations, or if a named
-    migration of the table is unfinished. With --ignore-migrations, it neither checks nor records them.
+    An empty table takes over the finished migrations of the export, so that they do not run again. Any other
+    table does not: if you run one there later, it also changes the imported records. The import is refused before its
+    first row if the table has finished a named migration that the export has not, or has an unfinished one. With
+    --ignore-migrations, it neither checks nor records them.
 
     # Marked texts
 
