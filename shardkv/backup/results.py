@@ -163,7 +163,7 @@ class Restored(msgspec.Struct, frozen=True):
     """The time that `at` means, in milliseconds since 1970. If the restore has chosen a moment itself, the time of that
     moment. Otherwise None."""
     still_lost: list[str] = []
-    """With `lost`: the keyspaces whose lost keys were not all put back. `remedies` says why."""
+    """The keyspaces that had no state to restore, or whose lost keys were not all put back. `remedies` says why."""
 
 
 class Progress(msgspec.Struct, frozen=True):

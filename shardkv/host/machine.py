@@ -28,6 +28,8 @@ class Machine:
     def __init__(self, report: Callable[[str], object], *, dry_run: bool) -> None:
         self.dry_run = dry_run
         self.changes: list[str] = []
+        self.failures: list[str] = []
+        """Why steps have failed that the remaining ones do not need."""
         self.report = report
 
     def will(self, change: str) -> bool:

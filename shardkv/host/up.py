@@ -63,6 +63,8 @@ class Result(msgspec.Struct, kw_only=True):
     """The machine on which the command must run again to finish an adoption."""
     old_access: str = ""
     """The addresses at which an adopted cluster still has its old rules."""
+    failures: list[str] = []
+    """Why services of `host service` were not updated."""
 
 
 def host_up(request: HostUpRequest, report: Callable[[str], object]) -> Result:
@@ -217,6 +219,7 @@ class _Setup:
             routers=with_port(dict.fromkeys([*host.founders, host.address]), host.port),
             changes=self._machine.changes,
             problems=problems,
+            failures=self._machine.failures,
             missing=missing,
             adoption_on=next(iter(host.founders)) if is_awaited else "",
             old_access=str(host.old.access) if host.old else "",

@@ -89,6 +89,24 @@ def next_start(config_file: str | None, options: Mapping[str, object], forget: C
     return NextStart(replace(config, options=_passed(last)), last.config_file, warnings)
 
 
+def running_as_asked(config: Config, config_file: str | None) -> NextStart | None:
+    """Return the start of the running launcher, with the shape that `config` asks for, for a repeated `cluster up`.
+
+    None: no launcher runs, or its start had other options, a file that has changed since, or a weakness that this
+    start does not repeat. Raises ConfigError and StorageError.
+    """
+    layout = ClusterPaths(config.cluster.data_dir)
+    before = read_state(layout.processes_file, ProcessesFile) if is_locked(layout.lock) else None
+    if before is None or _contradicts(config, config_file, last := before.start):
+        return None
+    if config_file is not None and os.path.getmtime(config_file) > os.path.getmtime(layout.lock):
+        return None
+    running = load_config(last.config_file, config.options | last.options | {"cluster.data_dir": str(layout.directory)})
+    if not config.given.issuperset(_weakening(running, was_secure=False)):
+        return None
+    return NextStart(replace(running, given=running.given - (SHAPE - config.given)), last.config_file, [])
+
+
 def _value(config: Config, key: str) -> object:
     section, name = key.split(".")
     return getattr(getattr(config, section), name)

@@ -63,6 +63,7 @@ from shardkv.metadata.monitoring import (
     slow_requests,
 )
 from shardkv.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses, without_blame
+from shardkv.metadata.removals import REMOVING_VERBS, remembered
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.metrics import Pressure
@@ -104,6 +105,8 @@ class AdminHandlers:
         self._job_marks: dict[tuple[int, int], tuple[int, int]] = {}
         self._access = AccessStates(service.view, service.me, service.secure_etcd)
 
+        commands: dict[str, AdminCommand] = ADMIN_COMMANDS | USER_COMMANDS | {"forget": self._forget}
+        self._removals = {commands[verb]: remembered(self._view, verb, commands[verb]) for verb in REMOVING_VERBS}
         self._commands: dict[str, Handler] = {
             "topology": self._topology,
             "jobs": self._jobs,
@@ -178,7 +181,7 @@ class AdminHandlers:
             own = dict(arguments)
             is_guarded = command in _DATA_COMMANDS or own.get("writer")
             guards = [check_writer(cluster.topology, _DATA_COMMANDS.get(command, ""), own)] if is_guarded else []
-            txn, reply = command(cluster, own, wall_ms())
+            txn, reply = self._removals.get(command, command)(cluster, own, wall_ms())
             txn = MetaTxn([*txn.compares, *guards], txn.puts)
             result = await self._service.apply(self._with_reply(txn, token, reply))
             if result.applied:
@@ -221,6 +224,7 @@ class AdminHandlers:
             raise InvalidArgument(
                 f"There is no router or metadata process {name!r}.",
                 hint="`shardkv cluster status` lists them; nodes are removed with `shardkv cluster remove-node NAME`.",
+                detail={"missing": True},
             )
         return MetaTxn([], [MetaPut(key, None) for key in keys]), {"forgotten": name}
 

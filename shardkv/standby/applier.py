@@ -154,16 +154,21 @@ class Applier:
             yield paused_finding(self.positions.paused_for)[0] if self.positions.paused_for else HELD
         elif marks.role.is_rehearsal:
             yield "The source is a rehearsal. This cluster has the writes of its test, and replaces no other site."
+        yield from self.unapplied(marks)
+        for name in sorted(self.positions.keyspaces):
+            if name in marks.ends and self.source.mark(marks.ends[name].name).dropping:
+                yield f"The source was dropping a range of keyspace {name!r}. Drop it again."
+            if name in self._topology.keyspaces and self._lacks_replicas(name):
+                yield f"Keyspace {name!r} gets its other replicas once the nodes that are down have returned."
+
+    def unapplied(self, marks: LastMarks) -> Iterator[str]:
+        """Yield the shortfalls that are a loss: changes that the source has stored, and that this cluster lacks."""
         for name in sorted(self._behind & self.problems.keys()):
             yield f"Keyspace {name!r} has not reached its last stored moment. {self.problems[name]}"
         for name, position in sorted(self.positions.keyspaces.items()):
             if name in marks.late:
                 times = format_time(position.taken_ms), format_time(marks.late[name])
                 yield f"Keyspace {name!r} has the data of {times[0]}. Its changes up to {times[1]} have not arrived."
-            if name in marks.ends and self.source.mark(marks.ends[name].name).dropping:
-                yield f"The source was dropping a range of keyspace {name!r}. Drop it again."
-            if name in self._topology.keyspaces and self._lacks_replicas(name):
-                yield f"Keyspace {name!r} gets its other replicas once the nodes that are down have returned."
 
     def _lacks_replicas(self, name: str) -> bool:
         wanted = max(self.positions.keyspaces[name].replicas, self._topology.keyspace_documents[name].replicas)

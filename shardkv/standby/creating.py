@@ -125,7 +125,8 @@ def cancel(site: SiteAccess) -> SiteChange:
     ]
     if seen.was_source:
         warnings.append("Programs may still know this cluster, and can write to it unless a promotion stops it.")
-    return SiteChange(own_id, is_changed=True, warnings=[*warnings, *unconfirmed(site)])
+    problems = [*unconfirmed(site)]
+    return SiteChange(own_id, is_changed=True, warnings=[*warnings, *problems], problems=problems)
 
 
 def _check_incomplete(site: SiteAccess, role: RoleDocument) -> None:

@@ -51,10 +51,13 @@ def standby_role(topology: Topology, *, accepts_rehearsal: bool = False) -> Role
             "This cluster is no standby: it was promoted as a rehearsal.",
             hint="To take over with the writes of the test, run `shardkv standby promote --accept-rehearsal-writes`. "
             "To delete them, run `shardkv standby create LOCATION --replace`.",
+            detail={"takes_writes": True},
         )
     if role.is_writable:
         raise InvalidArgument(
-            "This cluster is no standby: it already takes writes.", hint="See `shardkv cluster status`."
+            "This cluster is no standby: it already takes writes.",
+            hint="See `shardkv cluster status`.",
+            detail={"takes_writes": True},
         )
     if not role.is_standby:
         hint = "To take writes here too, run `shardkv standby promote --accept-two-writable-sites`."
@@ -103,10 +106,14 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
             *_source_warnings(source, first_marks, marks, is_rehearsal=is_rehearsal),
             *applier.shortfalls(marks),
         ]
+        problems = [*applier.unapplied(marks), *_gaps(positions)]
         result = open_standby(applier.writer, positions, claim, is_rehearsal=is_rehearsal, age_s=applier.age_s())
     is_told = not (is_rehearsal or telling.problems)
     warnings[:0] = _telling_warnings(telling, is_owed=applier.writer.role.promotion is not None)
-    return replace(result, source_is_told=is_told, warnings=[*warnings, *result.warnings])
+    problems[:0] = warnings[: len(telling.problems)]
+    return replace(
+        result, source_is_told=is_told, warnings=warnings + result.warnings, problems=problems + result.problems
+    )
 
 
 def _open_source(site: SiteAccess, location: Location, cluster_id: str) -> StandbySource:
@@ -256,8 +263,20 @@ def open_standby(
     warnings += [_successor_warning(each) for each in topology.role.successors(upstream)]
     kind = {"is_rehearsal": is_rehearsal, "is_switch": is_switch}
     writer.change_role(lambda now: role_changes.open_for_writes(now, own_id, upstream, term, claim, **kind))
-    warnings = [*unconfirmed(writer.site), *warnings]
-    return Promotion(own_id, role.peer, positions.taken_ms, source_is_told=is_switch, warnings=warnings)
+    problems = [*unconfirmed(writer.site)]
+    return Promotion(own_id, role.peer, positions.taken_ms, is_switch, [*problems, *warnings], problems=problems)
+
+
+def repeated_promotion(site: SiteAccess, *, is_rehearsal: bool, is_reopening: bool) -> Promotion | None:
+    """Return the result for a cluster that takes writes already. None: no promotion of this kind has made it do so."""
+    topology = site.cluster.topology()
+    role, claim = topology.role, topology.role.promotion
+    was_promoted = is_rehearsal or is_reopening or (claim is not None and not claim.is_switch)
+    if not (role.is_writable and role.is_rehearsal == is_rehearsal and was_promoted):
+        return None
+    source = role.peer if claim is None else claim.origins[0].cluster_id
+    is_told, problems = claim is not None and not claim.untold, [*unconfirmed(site)]
+    return Promotion(cluster_id_of(topology), source, 0, is_told, problems, problems=problems)
 
 
 def _successor_warning(rival: Rival) -> str:

@@ -18,6 +18,8 @@ class Promotion(msgspec.Struct, frozen=True):
     """What the operator should check."""
     pause_ms: int = 0
     """For a switch: how long neither cluster took writes."""
+    problems: list[str] = []
+    """The warnings that report a failure: the source or a node was not told, or stored changes were not applied."""
 
 
 class SiteChange(msgspec.Struct, frozen=True):
@@ -29,6 +31,8 @@ class SiteChange(msgspec.Struct, frozen=True):
     """False: there was nothing to do."""
     warnings: list[str] = []
     """What the operator should check."""
+    problems: list[str] = []
+    """The warnings that report a failure: a node was not told, and may still refuse writes."""
 
 
 class StandbyProblem(msgspec.Struct, frozen=True):

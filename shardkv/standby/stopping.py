@@ -37,7 +37,8 @@ def resume_writes(site: SiteAccess) -> SiteChange:
     own_id = cluster_id_of(site.cluster.topology())
     change = site.change_role(role_changes.resume)
     others = sorted({each.cluster_id for each in change.before.current_rivals if each.is_writable})
-    return SiteChange(own_id, change.is_stored, [*_two_sites(others), *unconfirmed(site)])
+    problems = [*unconfirmed(site)]
+    return SiteChange(own_id, change.is_stored, [*_two_sites(others), *problems], problems)
 
 
 def reopen(site: SiteAccess) -> Promotion:
@@ -51,7 +52,9 @@ def reopen(site: SiteAccess) -> Promotion:
     role = site.change_role(lambda role: role_changes.reopen(role, seen, _term_above_rivals(role, own_term))).before
     accepted = role_changes.accepted_by_reopening(role)
     others = sorted({role.peer, *(each.cluster_id for each in accepted)} - {"", role.rehearsed_source})
-    return Promotion(own_id, role.peer, 0, source_is_told=False, warnings=[*_two_sites(others), *unconfirmed(site)])
+    problems = [*unconfirmed(site)]
+    warnings = [*_two_sites(others), *problems]
+    return Promotion(own_id, role.peer, 0, source_is_told=False, warnings=warnings, problems=problems)
 
 
 def _term_above_rivals(role: RoleDocument, own_term: int) -> int:

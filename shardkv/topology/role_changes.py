@@ -274,7 +274,9 @@ def check_reopening(role: RoleDocument) -> None:
     if role.is_writable or role.is_standby:
         what = "is a standby" if role.is_standby else "already takes writes"
         raise InvalidArgument(
-            f"This cluster {what}.", hint="--accept-two-writable-sites is only for a read-only source."
+            f"This cluster {what}.",
+            hint="--accept-two-writable-sites is only for a read-only source.",
+            detail={"takes_writes": role.is_writable},
         )
 
 

@@ -283,6 +283,16 @@ def test_a_restart_writes_the_new_units_and_respects_a_pause(box):
     assert "systemctl restart shardkv-backup.service" not in box.commands
 
 
+def test_a_service_that_cannot_be_updated_is_a_failure_that_stops_no_other(box, monkeypatch):
+    def refresh(machine, service, host, *, restarts):
+        raise InvalidArgument(f"{service.name} did not start.")
+
+    box.service("follow vault"), box.service("monitoring")
+    monkeypatch.setattr(changes, "_refresh", refresh)
+    changes.refresh(machine := Machine(print, dry_run=False), None, restarts_all=True)
+    assert sorted(machine.failures) == ["follow did not start.", "monitoring did not start."]
+
+
 def test_the_services_of_an_adopted_cluster_must_move_before_its_old_access_closes(box):
     box.service("follow vault")
     changer = Machine(print, dry_run=False)

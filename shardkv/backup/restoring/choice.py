@@ -269,7 +269,8 @@ def _latest(saved: SavedStates, topology: Topology, id: str | None, keyspace: st
         _check_losses(
             saved, topology, states, f"--at latest --id {saved.backups_of(cluster_id)[-1].id}", is_named=is_named
         )
-    warnings += [f"Keyspace {name} is in no backup, and is not restored." for name in found if found[name] is None]
+    absent = [name for name in found if found[name] is None]
+    warnings += [f"Keyspace {name} is in no backup, and is not restored." for name in absent]
     for state in states:
         for loss in state.losses[-1:]:
             if earlier := saved.last(cluster_id, state.keyspace, before=loss):
@@ -278,7 +279,7 @@ def _latest(saved: SavedStates, topology: Topology, id: str | None, keyspace: st
                     "they are only in "
                     f"`{earlier.option} --keyspace {state.keyspace}`."
                 )
-    return Choice(saved, states, warnings=warnings)
+    return Choice(saved, states, warnings=warnings, still_lost=absent)
 
 
 def doubts_of(saved: SavedStates) -> list[str]:
@@ -343,11 +344,12 @@ def choose_moment(
     if not states:
         raise _no_moment(saved, cluster_id, at_ms, shown, id, keyspace)
     warnings = []
-    for name in [] if keyspace else [name for name in saved.keyspaces(cluster_id, at_ms) if name not in states]:
+    absent = [] if keyspace else [name for name in saved.keyspaces(cluster_id, at_ms) if name not in states]
+    for name in absent:
         last = saved.last(cluster_id, name, until_ms=at_ms)
         way = "" if last is None else f" For its last state before that, pass `{last.option} --keyspace {name}`."
         warnings.append(f"Keyspace {name} has no stored moment at that time, and is not restored.{way}")
-    return Choice(saved, [states[name] for name in sorted(states)], warnings=warnings)
+    return Choice(saved, [states[name] for name in sorted(states)], warnings=warnings, still_lost=absent)
 
 
 def _followed_cluster(cluster: Cluster, saved: SavedStates) -> str:

@@ -5,6 +5,7 @@
     cluster_nodes, cluster_resize, cluster_replicas, cluster_verify, cluster_history, cluster_hot, replica_commands
                                    the other `cluster` commands, and `keyspace set`
     admin_commands                 `keyspace`, `shard` and `job`
+    repeats                        how a command sees that its wish already holds
     keyspace_sizes                 their options and output for the maximum size of a keyspace
     backup, backup_maintenance, restore
                                    `backup`

@@ -21,6 +21,7 @@ from shardkv.cli.admin.restore import run_restore
 from shardkv.cli.admin_options import plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.key_arguments import key_options
+from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import (
     KEY,
     SECONDS,
@@ -132,12 +133,12 @@ def _to_save(keyspaces: tuple[str, ...]) -> tuple[str, ...] | None:
 @yes_option
 @json_option()
 @with_admin
-def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: bool) -> None:
+def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: bool) -> int:
     """Free the history that the nodes keep for a `follow` that was stopped, and stop monitoring it. The stored changes
     remain.
 
     With LOCATION, free only its history. A `follow` into another location continues, and is still monitored. After
-    the last `follow`, leave out LOCATION.
+    the last `follow`, leave out LOCATION. Exits with 1 if LOCATION is only a copy, so that nothing is freed.
 
     \b
     Example:
@@ -165,6 +166,7 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
             "ranges with `shardkv cluster history`, and free them with `shardkv cluster free-history ID`."
         )
     show({"unfollowed": ended}, text)
+    return NOT_FOUND if location is not None and not ended else 0
 
 
 @backup.command(short_help="Restore a backup into a running cluster.")
@@ -209,7 +211,7 @@ def restore(admin: Admin, /, location: str, yes: bool, quiet: bool, **options: A
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
 
     Before --replace, --prefix or --lost changes a keyspace, it asks. To replace data, it needs --at or --id if changes
-    were stored after the newest backup. --lost exits with 1 if some keys stay lost.
+    were stored after the newest backup. It exits with 1 if a keyspace or some lost keys cannot be restored.
 
     --at restores the last stored moment at or before a time, such as `10m` (ago), `14:01`, `yesterday 2:01 PM` or
     `2027-01-31T14:01Z`. Without a zone, the time is local. TMPDIR needs room for the changes since the last backup.

@@ -19,6 +19,7 @@ from shardkv.cli.admin.backup_progress import BackupProgress, running, when_unlo
 from shardkv.cli.admin_options import plain, size_text
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import (
+    SECONDS,
     confirm,
     json_option,
     quiet_option,
@@ -83,6 +84,9 @@ def list_command(location: str, key_file: str | None) -> int:
 @click.option(
     "--repair", is_flag=True, help="If the cluster's newest backup fails, say so in its status, and create one more."
 )
+@click.option(
+    "--wait", "wait_s", type=SECONDS, metavar="TIME", help="How long --repair waits for the lock.  [default: 6h]"
+)
 @router_options
 @quiet_option
 @json_option()
@@ -109,6 +113,8 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     selected, repairs = (options.pop("router"), options.pop("data_dir")), options.pop("repair")
     if any(selected) and not repairs:
         raise click.UsageError("Only --repair needs a cluster. Add that, or leave out --router and --data-dir.")
+    if options["wait_s"] is not None and not repairs:
+        raise click.UsageError("Only --repair waits for the lock. Add that, or leave out --wait.")
     if repairs and options["id"] is not None:
         raise click.UsageError("--repair checks the newest backup, so it takes no --id.")
     keyed = keyed_location(location, options["key_file"])
@@ -118,7 +124,8 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
         )
         result = check()
         if repairs:
-            result = _repaired(selected, keyed, result, check, progress)
+            wait_s = REPAIR_WAIT_S if options["wait_s"] is None else options["wait_s"]
+            result = _repaired(selected, keyed, result, check, progress, wait_s)
     states = [each.state for each in result.backups]
     lines = [_listing(result.backups, location)]
     damaged = [each for each in result.backups if each.state == "damaged"]
@@ -153,12 +160,13 @@ def _repaired(
     found: Verified,
     check: Callable[[], Verified],
     progress: BackupProgress,
+    wait_s: float,
 ) -> Verified:
     """`selected`: --router and --data-dir."""
     with Admin(router_address(click.get_current_context(), *selected)) as admin:
         last, is_unmarked = admin.status().last_backup, bool(progress.warnings)  # it warns if it cannot mark damage
         create = partial(admin.create_backup, location, full=is_unmarked, on_progress=progress)
-        waiting = partial(when_unlocked, create, REPAIR_WAIT_S, progress)
+        waiting = partial(when_unlocked, create, wait_s, progress)
         return repaired(admin._for_backup(0, progress), found, "" if last is None else last.id, waiting, check)
 
 

@@ -6,6 +6,7 @@ Invariant: each command imports its modules when it runs. `up` starts the proces
 import os
 import re
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -47,7 +48,7 @@ lazy from shardkv.cli.admin.cluster_status import cluster_text, seen_by_router, 
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection, is_default_cluster
 lazy from shardkv.launcher.detached import run_detached, stay_detached
 lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
-lazy from shardkv.launcher.last_start import next_start
+lazy from shardkv.launcher.last_start import next_start, running_as_asked
 lazy from shardkv.launcher.lost_data import check_existing
 lazy from shardkv.launcher.other_accounts import shut_out_of
 lazy from shardkv.launcher.replacement import replace_launcher
@@ -186,7 +187,7 @@ def up(
     """Start a cluster, or restart a stopped one with the options of its last start.
 
     The cluster runs in the foreground until you press Ctrl-C. With --detach, the command exits with 3 if a part of the
-    cluster is not ready.
+    cluster is not ready, and succeeds if the cluster is already up with these options.
 
     \b
     Example:
@@ -236,6 +237,9 @@ def up(
     if detach:
         if is_replacing():
             stay_detached(config, config_file=config_file)
+        if not forget and (running := running_as_asked(load_config(config_file, options), config_file)):
+            try_start(running.config, running.config_file)  # it refuses another shape
+            return _report_running(running.config, switches)
         message = message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ...")
         with ExitStack() as stack:
             text, serving = run_detached(
@@ -258,6 +262,20 @@ def up(
     else:
         _print(f"Stopped. The data stays in {layout.directory}.")
     return 0
+
+
+def _report_running(config: Config, switches: dict[str, bool | None]) -> int:
+    """Finish a start whose cluster is up already, and return the exit code."""
+    layout = ClusterPaths(config.cluster.data_dir)
+    end = time.monotonic() + config.launcher.ready_timeout_ms / 1000
+    with message_when_slow(f"Waiting for the cluster in {layout.directory} ..."):
+        while (report := cluster_status(layout))["state"] == "degraded" and time.monotonic() < end:
+            pause(LOG_INTERVAL_S)
+    are_set = [_set_switch(config, name, is_on=is_on) for name, is_on in switches.items()]
+    is_ready = report["state"] == "serving"
+    problem = "" if is_ready else " Some processes do not serve; see `shardkv cluster status`."
+    show(report, f"The cluster in {layout.directory} is already up, at {report['address']}.{problem}")
+    return 0 if is_ready and all(are_set) else UNAVAILABLE
 
 
 def _set_switch(config: Config, name: str, *, is_on: bool | None) -> bool:

@@ -12,6 +12,7 @@ import click
 
 from shardkv.base.names import check_name
 from shardkv.base.units import counted, parse_size, table
+from shardkv.cli.admin.repeats import remove_once
 from shardkv.cli.admin.replica_commands import RESTORE_HINT
 from shardkv.cli.admin_options import (
     confirm_exposure,
@@ -340,8 +341,8 @@ def forget(admin: Admin, name: str) -> None:
     Example:
       shardkv cluster forget router-2
     """
-    admin.forget(name)
-    show({"forgotten": name}, f"Removed {name} from the list.")
+    is_changed = remove_once(lambda: admin.forget(name))
+    show({"forgotten": name}, f"Removed {name} from the list." if is_changed else f"{name} was already forgotten.")
 
 
 @click.command(short_help="Balance data and load across the nodes.")

@@ -20,6 +20,7 @@ from shardkv.cli.main import USAGE
 from shardkv.cli.options import SecondsType, as_json, confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.terminal import echo
 from shardkv.cli.wait_limit import with_wait_limit
+from shardkv.errors import LaunchError
 from shardkv.host.findings import SKIPPABLE_CHECKS, HostFinding
 from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host_name, parse_host, read_host
 from shardkv.limits import SHARDS_MAX
@@ -179,6 +180,7 @@ def up(**options: Any) -> int:
     echo(f"{'Dry run for' if request.dry_run else 'Setting up'} {request.address} ...", err=True)
     result = host_up(request, _report_progress)
     show(plain(result), for_sudo("\n".join(_summary(request, result)), of_host_command=True))
+    _check_services(result.failures)
     return USAGE if result.problems else 0
 
 
@@ -383,13 +385,22 @@ def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) ->
         if directories := _single_machine(overrides=force or bool(skipped)):
             _confirm_restart(other_accounts.shut_out_of_clusters(directories), yes=yes)
             single_machine.restart(machine, directories, timeout)
-            show({"address": "", "changes": machine.changes}, "The cluster and its services have restarted.")
+            text = f"The cluster {'has' if machine.failures else 'and its services have'} restarted."
+            show({"address": "", "changes": machine.changes}, text)
+            _check_services(machine.failures)
             return
         own = upkeep.own_record()
         upkeep.check_restart(machine, own, skipped)
         _confirm_restart(other_accounts.shut_out_of_host(own), yes=yes)
         upkeep.restart(machine, own, timeout, force=force)
     show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
+    _check_services(machine.failures)
+
+
+def _check_services(failures: list[str]) -> None:
+    """Raise LaunchError if services of `host service` have failed."""
+    if failures:
+        raise LaunchError(" ".join(failures), hint="All other steps were completed.")
 
 
 def _confirm_restart(question: str, *, yes: bool) -> None:

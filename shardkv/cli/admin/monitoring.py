@@ -10,6 +10,7 @@ lazy import msgspec
 from shardkv.base.units import table
 from shardkv.cli.admin.cluster_clients import range_text
 from shardkv.cli.admin_options import plain, with_admin
+from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import json_option, router_address, router_options, show
 from shardkv.servers.server_command import config_option, insecure_option, secure_option
 lazy from shardkv.admin import Admin, SlowRequest, SlowRequests
@@ -94,14 +95,14 @@ def web(
 @click.option("-n", "--limit", default=20, type=click.IntRange(1), help="Number of requests to list.")
 @json_option()
 @with_admin
-def slow(admin: Admin, limit: int) -> None:
+def slow(admin: Admin, limit: int) -> int:
     """List recent requests that took over 100 ms, newest first, with where the time went, and name slow nodes.
 
     A request that went through a router can appear twice: as the router saw it, and as its node did. The first
     of them names its client and the range of its keys. You see only ranges that you may read.
 
     Each router and node keeps its last 100, and adds at most 10 per second. An entry names up to eight shards.
-    docs/cli-cluster.md explains the parts of its time.
+    docs/cli-cluster.md explains the parts of its time. Exits with 3 if a server does not answer.
 
     \b
     Example:
@@ -136,6 +137,7 @@ def slow(admin: Admin, limit: int) -> None:
     found = admin.slow_requests()
     del found.requests[limit:]
     show(plain(found), _slow_text(found))
+    return UNAVAILABLE if found.silent else 0
 
 
 def _slow_text(found: SlowRequests) -> str:

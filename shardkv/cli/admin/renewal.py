@@ -8,6 +8,7 @@ import click
 
 from shardkv.base.paths import expand_home
 from shardkv.base.this_machine import for_sudo
+from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import expected_router_option, json_option, show
 from shardkv.cli.terminal import echo
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection
@@ -97,10 +98,11 @@ def drop_old(force: bool) -> None:
 @click.command("renew-certificates", short_help="Renew this machine's certificates, also after they have expired.")
 @_join_option
 @json_option()
-def renew_certificates(join: str) -> None:
+def renew_certificates(join: str) -> int:
     """Issue this machine's certificates for clients and for etcd again, for ten years. Run it as root on each machine.
 
-    That needs no restart, and clients keep their ca.pem.
+    That needs no restart, and clients keep their ca.pem. Exits with 1 if a certificate is your own, so that you must
+    renew it.
 
     \b
     Example:
@@ -110,6 +112,7 @@ def renew_certificates(join: str) -> None:
     lines = [f"Renewed the certificates from the CAs of {join}."] if changes else []
     lines += [f"Not renewed: {path} is not from a CA of {join}. Replace it and its key yourself." for path in foreign]
     show({"changes": changes, "not_renewed": foreign}, "\n".join(lines))
+    return NOT_FOUND if foreign else 0
 
 
 @click.command("renew-certificate", short_help="Renew the certificate of `cluster up --secure`.")

@@ -9,6 +9,7 @@ import click
 
 from shardkv.base.units import counted, table
 from shardkv.cli.admin.keyspace_sizes import change_size, size_options
+from shardkv.cli.admin.repeats import earlier_job
 from shardkv.cli.admin_options import (
     MOVES_SHOWN,
     confirm_exposure,
@@ -82,6 +83,8 @@ def set_keyspace(
         return 0
     if replicas is None:
         raise click.UsageError("Pass --replicas, or some of --max-size, --when-full and --cache.")
+    if job := earlier_job(admin, "replicas", lambda asked: (asked["keyspace"], asked["replicas"]) == (name, replicas)):
+        return follow_job(admin, job, no_wait=no_wait or dry_run, plan=None)
     plan = admin.plan_replicas(name, replicas)
     show_plan(plan)
     undo = next((undo_replicas(each) for each in admin.keyspaces() if each.name == name), "")

@@ -22,11 +22,13 @@ from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, json_option, quiet_option, show, yes_option
 from shardkv.cli.terminal import escaped
+from shardkv.errors import InvalidArgument, UnavailableError
 lazy from shardkv.admin import Admin, Promotion, SiteChange
 lazy from shardkv.backup.results import Progress
 lazy from shardkv.backup.times import format_time
 lazy from shardkv.client.core.cluster_bond import ClusterBond
 lazy from shardkv.client.core.target import to_target
+lazy from shardkv.standby.promotion import repeated_promotion
 
 Command = Callable[..., Any]
 PATH = click.Path(readable=False)
@@ -146,13 +148,23 @@ def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
     """Apply the last stored moment, tell the source to become read-only, and take writes. LOCATION is by default the
     one that `run` has read. If the source still works, use `switch`, which loses no write.
 
+    If the source or a node was not told, or stored changes are missing, it names them and exits with 3. The cluster
+    takes writes nevertheless.
+
     \b
     Example:
       shardkv standby promote
       shardkv standby promote --rehearsal
     """
     with _running() as progress:
-        result = admin.promote_standby(location, on_progress=progress, **options)
+        try:
+            result = admin.promote_standby(location, on_progress=progress, **options)
+        except InvalidArgument as error:
+            kind = {"is_rehearsal": options["rehearsal"], "is_reopening": options["accept_two_writable_sites"]}
+            if not error.detail.get("takes_writes") or not (earlier := repeated_promotion(admin._site(None), **kind)):
+                raise
+            _show(earlier, f"Cluster {earlier.cluster_id} already takes writes.")
+            return
     text = f"Cluster {result.cluster_id} now takes writes."
     if result.taken_ms:
         text += f" It has the data of its source up to {format_time(result.taken_ms)}."
@@ -287,6 +299,10 @@ def dismiss(admin: Admin, /) -> None:
 
 
 def _show(result: Promotion | SiteChange, text: str) -> None:
+    """Print a result. Raises UnavailableError after that, if a part of the change has failed."""
     for warning in result.warnings:
-        click.echo(escaped(f"Warning: {warning}"), err=True)
+        if warning not in result.problems:
+            click.echo(escaped(f"Warning: {warning}"), err=True)
     show(plain(result), text)
+    if result.problems:
+        raise UnavailableError(" ".join(result.problems))

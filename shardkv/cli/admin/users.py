@@ -5,11 +5,13 @@ import sys
 import click
 
 from shardkv.base.units import table
+from shardkv.cli.admin.repeats import is_newest_password, remove_once
 from shardkv.cli.admin_options import plain, require_whole_cluster, selected_routers, with_admin
 from shardkv.cli.key_arguments import key_options
-from shardkv.cli.options import KEY, as_json, json_option, keyspaces, printable, wants_json
+from shardkv.cli.options import KEY, as_json, json_option, keyspaces, printable, show, wants_json
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
+from shardkv.errors import InvalidArgument
 from shardkv.servers.server_command import combined
 from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
 lazy from shardkv.admin import Admin
@@ -67,12 +69,24 @@ def user() -> None:
 def add(admin: Admin, name: str, password_stdin: bool) -> None:
     """Add a user without rights, and print its token. Clients pass the token as their password.
 
+    If the user exists, the command changes nothing, and prints no token, since the cluster stores only its hash. It
+    fails if that user has another password.
+
     \b
     Example:
       shardkv user add shop
       shardkv user add analyst --password-stdin < password.txt
     """
-    password = admin.add_user(name, password=_read_password() if password_stdin else None)
+    chosen = _read_password() if password_stdin else None
+    try:
+        password = admin.add_user(name, password=chosen)
+    except InvalidArgument:
+        if not _is_added(admin, name, chosen):
+            raise
+        show({"name": name, "token": None})
+        advice = "" if chosen else f" Its token cannot be shown again; `shardkv user rotate {name}` prints a new one."
+        echo(f"User {name} already exists.{advice}", err=True)
+        return
     message = f"Added user {name}. Give it rights with `shardkv user grant {name} RIGHT`."
     _show_token(name, None if password_stdin else password, message)
 
@@ -97,7 +111,11 @@ def rotate(admin: Admin, name: str, password_stdin: bool, finish: bool) -> None:
         admin.finish_rotation(name)
         _show({"name": name}, f"Only the newest password of {name} is valid now.")
         return
-    password = admin.rotate_user(name, password=_read_password() if password_stdin else None)
+    chosen = _read_password() if password_stdin else None
+    # A second rotation to the same password would end the previous one early.
+    password = (
+        chosen if chosen and is_newest_password(admin, name, chosen) else admin.rotate_user(name, password=chosen)
+    )
     message = f"The previous password stays valid until `shardkv user rotate {name} --finish`."
     _show_token(name, None if password_stdin else password, message)
 
@@ -113,8 +131,8 @@ def remove(admin: Admin, name: str) -> None:
     Example:
       shardkv user remove shop
     """
-    admin.remove_user(name)
-    _show({"name": name}, f"Removed user {name}.")
+    is_changed = remove_once(lambda: admin.remove_user(name))
+    _show({"name": name}, f"Removed user {name}." if is_changed else f"User {name} was already removed.")
 
 
 @user.command(short_help="Give a user a right.")
@@ -146,8 +164,8 @@ def revoke(admin: Admin, name: str, right: str, keyspace: str | None, prefix: by
     Example:
       shardkv user revoke shop write --keyspace orders --prefix eu:
     """
-    admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=prefix)
-    _show_grant("Revoked from", name, right, keyspace, prefix)
+    is_changed = remove_once(lambda: admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=prefix))
+    _show_grant("Revoked from" if is_changed else "Already revoked from", name, right, keyspace, prefix)
 
 
 @user.command("list", short_help="List users and their rights.")
@@ -168,6 +186,13 @@ def list_users(admin: Admin) -> None:
 def _selected(right: str, keyspace: str | None) -> str | None:
     """Return the keyspace of a grant. A right on the cluster has none, so `Admin` refuses --keyspace for it."""
     return selected_routers().keyspace if right in DATA_RIGHTS else keyspace
+
+
+def _is_added(admin: Admin, name: str, password: str | None) -> bool:
+    """Return whether a user exists with this password, or with a token for None."""
+    if password is not None:
+        return bool(password) and is_newest_password(admin, name, password)
+    return any(each.name == name and each.credentials[:1] == ["token"] for each in admin.users())
 
 
 def _read_password() -> str:

@@ -66,7 +66,9 @@ def revoke(topology: Topology, *, name: str, right: str, keyspace: str | None, p
     user, revoked = _find(topology, name), _to_grant(right, keyspace, prefix)
     if revoked not in user.grants:
         raise InvalidArgument(
-            f"User {name!r} has no such grant.", hint="Pass the right, keyspace and prefix as in `shardkv user list`."
+            f"User {name!r} has no such grant.",
+            hint="Pass the right, keyspace and prefix as in `shardkv user list`.",
+            detail={"missing": True},
         )
     user = replace(user, grants=tuple(one for one in user.grants if one != revoked))
     return _store(topology, name, user if user.grants or name != ANONYMOUS else None)
@@ -93,7 +95,8 @@ def _check_has_password(name: str) -> None:
 
 def _find(topology: Topology, name: str) -> UserDocument:
     if name not in topology.users and name != ANONYMOUS:
-        raise InvalidArgument(f"There is no user {name[:100]!r}.", hint="See `shardkv user list`.")
+        hint = "See `shardkv user list`."
+        raise InvalidArgument(f"There is no user {name[:100]!r}.", hint=hint, detail={"missing": True})
     return topology.users.get(name) or UserDocument(name)
 
 

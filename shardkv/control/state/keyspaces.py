@@ -162,7 +162,7 @@ def drop_keyspace(topology: Topology, name: str) -> MetaTxn:
     """
     keyspace = topology.keyspace_documents.get(name)
     if keyspace is None or keyspace.dropped:
-        raise InvalidArgument(f"There is no keyspace {name!r}.")
+        raise InvalidArgument(f"There is no keyspace {name!r}.", detail={"missing": True})
     if keyspace.restoring is not None and keyspace.restoring.phase != "loading":
         raise InvalidArgument(f"A restore is swapping the shards of keyspace {name!r}.", hint="Retry in a moment.")
     builder = MetaTxnBuilder(topology)

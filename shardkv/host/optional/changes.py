@@ -144,7 +144,7 @@ def _wait_for_page(service: ServiceRecord, host: HostRecord | None) -> None:
 def refresh(machine: Machine, host: HostRecord | None, *, restarts_all: bool) -> None:
     """Write the units of the installed release, and restart the enabled services that need it, or all.
 
-    A service that fails is only reported, since the cluster works without it.
+    A service that fails is added to `machine.failures`. The other steps continue, since the cluster works without it.
     """
     for name in record.SETTINGS:
         try:
@@ -152,7 +152,7 @@ def refresh(machine: Machine, host: HostRecord | None, *, restarts_all: bool) ->
             if service is not None and (restarts_all or not service.data_dir) and not units.operators_unit(name):
                 _refresh(machine, service, host, restarts=restarts_all)
         except ShardKVError as error:
-            machine.report(f"Warning: {error}")
+            machine.failures.append(str(error))
 
 
 def _refresh(machine: Machine, service: ServiceRecord, host: HostRecord | None, *, restarts: bool) -> None:

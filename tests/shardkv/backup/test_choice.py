@@ -102,6 +102,7 @@ def test_latest_has_omitted_keyspaces_but_no_dropped_ones(backups):
     backups.add("a", ["default"], omitted=["shop", "unsaved"])
     choice = backups.latest(cluster("a"))
     assert numbers(choice) == {"default": 2, "shop": 1} and "unsaved is in no backup" in choice.warnings[0]
+    assert choice.still_lost == ["unsaved"]
     assert "--id 000001-20270131T000000Z --keyspace shop" in backups.newest(cluster("a")).warnings[0]
 
 

@@ -1,26 +1,66 @@
 """Every command that waits can be given a limit."""
 
+import sys
+from unittest.mock import MagicMock, Mock
+
 import pytest
 
 from shardkv import Admin
+from shardkv.cli.admin import backup_maintenance
 from shardkv.cli.wait_limit import HELP
 from tests.shardkv.cli.command_tree import commands
 from tests.worlds.cluster import cluster_world
 
 SHARED_LIMIT = """
-    cluster add-node; cluster compact; cluster rebalance; cluster remove-node; cluster set-replicas; cluster verify;
-    drop-range; host remove; job watch; keyspace set; shard merge; shard move; shard split
+    cluster add-node; cluster compact; cluster rebalance; cluster remove-node; cluster resize; cluster set-replicas;
+    cluster verify; drop-range; host remove; job watch; keyspace set; shard merge; shard move; shard split
 """
+OWN_LIMIT = {
+    "--timeout": """
+        cluster restart; cluster up; cluster wait; keyspace create; keyspace drop; standby switch;
+        host rebuild-metadata; host restart; host up; host upgrade
+    """,
+    "--wait": "backup create; backup prune; backup verify; lock",
+    "--seconds": "bench; cluster hot",
+}
+RUN_UNTIL_STOPPED = """
+    backup follow; cluster logs; cluster status; meta run; node run; queue work; router run; shell; standby run; watch;
+    web
+"""
+WITHOUT_REQUESTS = """
+    backup list; backup new-key; backup unlock; cluster down; cluster renew-certificate; completion; meta rebuild;
+    host check; host close-old-access; host kubernetes-secret; host renew-certificates; host secret; host service;
+    host uninstall; store
+"""
+"""They work on files and services, and each of their steps has a fixed limit."""
 
 
-def names(text):
-    return {name.strip() for name in text.split(";")}
+def names(*lists):
+    return {name.strip() for text in lists for name in text.split(";")}
 
 
-def test_every_command_that_follows_a_job_has_the_shared_limit():
+def test_every_command_that_waits_has_a_limit():
+    flags = {name: {flag for each in command.params for flag in each.opts} for name, command in commands()}
     limited = {name for name, command in commands() if any(vars(each).get("help") == HELP for each in command.params)}
-    assert limited >= names(SHARED_LIMIT)
-    assert limited >= {name for name, command in commands() if any("--no-wait" in each.opts for each in command.params)}
+    assert limited == names(SHARED_LIMIT) >= {name for name in flags if "--no-wait" in flags[name]}
+    for flag, listed in OWN_LIMIT.items():
+        assert all(flag in flags[name] for name in names(listed))
+    listed = names(*OWN_LIMIT.values(), RUN_UNTIL_STOPPED, WITHOUT_REQUESTS)
+    for name in flags:  # the others wait only for answers
+        assert "--timeout" in flags[name] or any(f"{name} ".startswith(f"{each} ") for each in listed), name
+
+
+def test_a_repair_waits_for_the_lock_as_long_as_it_is_told(run, monkeypatch, tmp_path):
+    waits = []
+    monkeypatch.setattr(backup_maintenance, "verify_backups", lambda *_, **__: Mock(backups=[]))
+    monkeypatch.setattr(backup_maintenance, "Admin", MagicMock())
+    monkeypatch.setattr(backup_maintenance, "repaired", lambda cluster, found, last, create, check: create())
+    monkeypatch.setattr(
+        backup_maintenance, "when_unlocked", lambda call, wait_s, _: waits.append(wait_s) or sys.exit(3)
+    )
+    for options in ([], ["--wait", "1m"]):
+        run("backup", "verify", str(tmp_path), "--repair", "--router", "127.0.0.1:1", *options)
+    assert waits == [6 * 3600, 60] and "Only --repair waits" in run("backup", "verify", "b", "--wait", "1m").err
 
 
 @pytest.fixture(scope="module")

@@ -90,6 +90,8 @@ def test_a_standby_is_promoted_and_its_source_stops(s, capsys):
     assert "standby promote" in capsys.readouterr().err
     assert command(s.west, "promote") == 0
     assert "up to 20" in capsys.readouterr().out
+    assert command(s.west, "promote") == 0 and "already takes writes" in capsys.readouterr().out
+    assert command(s.west, "promote", "--rehearsal") == 2
     assert s.west.db.incr("second") == 3
     until(lambda: any("now read-only" in each.warning for each in s.moment.reports))
     assert command(s.east, "promote") == command(s.west, "create", s.location) == 2
@@ -111,6 +113,29 @@ def test_a_cache_reaches_the_standby_once_it_has_a_queue(s, tmp_path):
         with following(s.west, tmp_path / "from-west"):
             s.west.admin.switch_standby(s.east.admin)
         assert west.queue("mail").take().payload == "hello"
+
+
+@pytest.mark.long
+def test_a_promotion_that_cannot_tell_the_source_fails_with_its_result(s, capsys):
+    (s.location / "promoted").touch()
+    assert command(s.west, "promote", "--json") == 3
+    printed = json.loads(capsys.readouterr().out)
+    assert not printed["source_is_told"] and "may still take writes" in printed["error"]["message"]
+    s.west.db.put("second", "2")
+
+
+@pytest.mark.long
+def test_each_command_can_be_repeated(s):
+    for arguments in (
+        ["create", s.location],
+        ["dismiss"],
+        ["promote", "--rehearsal"],
+        ["create", s.location, "--replace", "--yes"],
+        ["cancel"],
+        ["stop-writes"],
+        ["promote", "--accept-two-writable-sites"],
+    ):
+        assert [command(s.west, *arguments) for _ in range(2)] == [0, 0], arguments
 
 
 @pytest.mark.long
@@ -148,6 +173,7 @@ def test_a_promotion_that_cannot_tell_the_source_says_so(s, is_readable):
     s.moment()
     result = s.west.admin.promote_standby(without_location=not is_readable)
     assert not result.source_is_told and "may still take writes" in result.warnings[0]
+    assert result.problems == result.warnings[:is_readable]  # --without-location accepts it
     assert s.west.db.incr("second") == (3 if is_readable else 1)
 
 
@@ -191,7 +217,7 @@ def test_a_switch_moves_an_asyncio_client_and_ends_locks_jobs_and_caches(s, tmp_
         with pytest.raises(InvalidArgument, match="own standby"):
             s.east.admin.create_standby(tmp_path / "from-west", replace=True)
         asyncio.run(program())
-        s.east.admin.switch_standby(s.west.admin)
+        assert [command(s.east, "switch", "--from", s.west.addresses[0]) for _ in range(2)] == [0, 0]
         assert (s.east.db.get("counter"), cache.get("outdated")) == (b"51", None)
 
 

@@ -65,25 +65,28 @@ def table() -> None:
 @table.command("list", short_help="List the tables with their keys and indexes.")
 @json_option()
 @with_target
-def list_tables(target: ClientOptions) -> None:
-    """List the tables of a keyspace with their formats, keys and indexes.
+def list_tables(target: ClientOptions) -> int:
+    """List the tables of a keyspace with their formats, keys and indexes. Exits with 1 if one cannot be read.
 
     \b
     Example:
       shardkv table list --json
     """
     found: list[dict[str, Any]] = []
+    code = 0
     with target.client() as db:
         for name in table_names(db):
             try:
                 definition = stored_table(db, name).definition
             except (InvalidArgument, UnsupportedFormat) as error:
                 echo(f"Warning: {error}", err=True)
+                code = FAILED
                 continue
             key = [field.name for field in definition.key]
             found.append({"name": name, "format": definition.format, "key": key, "indexes": [*definition.indexes]})
     rows = [(each["name"], str(each["format"]), ", ".join(each["key"]), ", ".join(each["indexes"])) for each in found]
     show({"tables": found}, aligned(("TABLE", "FORMAT", "KEY", "INDEXES"), rows) if rows else "There are no tables.")
+    return code
 
 
 @table.command("show", short_help="Show the definition of a table.")
