@@ -14,7 +14,7 @@ lazy from urllib.parse import unquote
 
 from shardkv.base.paths import expand_home
 from shardkv.base.units import DEFAULT_TIMEOUT_S
-from shardkv.client.core.arguments import VARIABLE, default_cluster, to_addresses
+from shardkv.client.core.arguments import VARIABLE, default_cluster, selecting_variable, to_addresses
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.client.core.url_options import URL_OPTIONS, parse_options, to_client_name
@@ -122,8 +122,8 @@ def to_target(
         tls = Tls("" if ca_file is None else _to_path(ca_file))
     if cluster_id is None:
         # The variable also applies to a socket if the environment has chosen that, too.
-        variables = os.environ if addresses == os.environ.get(VARIABLE) else environment
-        cluster_id = url.get("cluster_id") or variables.get(ID_VARIABLE) or None
+        applies = environment is os.environ or addresses == os.environ.get(VARIABLE)
+        cluster_id = url.get("cluster_id") or (selecting_variable(ID_VARIABLE) if applies else None)
     folder = None if data_dir is None else ClusterFolder(data_dir)
     bond = ClusterBond(_to_cluster_id(cluster_id), stays=cluster_id is not None, folder=folder)
     bond.has_real_default = is_default and not bond.is_in_test

@@ -69,7 +69,7 @@ def test_an_empty_word_that_is_no_option_is_left_alone(run, router):
     assert "--keyspace is empty" in run("get", "-k", "--keyspace", "").err
 
 
-@pytest.mark.parametrize("variable", ["SHARDKV_ROUTER"])
+@pytest.mark.parametrize("variable", ["SHARDKV_ROUTER", "SHARDKV_CLUSTER_ID"])
 def test_an_empty_variable_selects_no_cluster(run, router, monkeypatch, tmp_path, variable):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(variable, "")
