@@ -50,7 +50,7 @@ class CommandLine(NamedTuple):
     def given_options(self) -> dict[str, Any]:
         """Return the text of each option that is given, by its flag. This runs none of the command's code."""
         lenient = {"resilient_parsing": True, "ignore_unknown_options": True}
-        ctx = click.Context(self.command, **self.command.context_settings | lenient)
+        ctx = click.Context(self.command, **{**self.command.context_settings, **lenient})
         values, _, given = self.command.make_parser(ctx).parse_args([*self.words])
         options = [each for each in given if isinstance(each, click.Option)]
         return {max(each.opts, key=len): values.get(each.name or "") for each in options}

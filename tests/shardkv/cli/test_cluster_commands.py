@@ -120,7 +120,7 @@ def test_a_shard_is_moved_split_and_merged(
     assert [each["start"] for each in found[:2]] == [shard["start"], at]
     assert [each["id"] for each in found[:2]] == made
     assert "(merge) finished" in commands("shard", "merge", *map(str, made)).text
-    assert "no shard" in commands("shard", "split", str(shard["id"]), code=2).err
+    assert "no shard" in commands("shard", "split", str(made[0]), code=2).err
     with world.client(keyspace=keyspace, timeout=30) as db:
         assert dict(db.scan()) == rows
     commands("keyspace", "drop", keyspace, "--yes")
