@@ -253,7 +253,6 @@ def remove_node(
     The command prints its plan and starts at once; for a preview, call `Admin.plan_remove`. If no other node can take a
     shard, the plan lists it as `unplaced`, and the removal waits. If you cancel the job, the node stays in the cluster
     with the shards that it still has. If the job fails, the node takes no new shards until you repeat the command.
-    A repeated command follows the running job, and succeeds if the node has been removed.
 
     \b
     Example:
@@ -261,6 +260,12 @@ def remove_node(
       shardkv cluster remove-node node-4 node-5 node-6
       shardkv cluster remove-node node-3 --force --accept-data-loss node-3
       shardkv cluster remove-node --host 10.0.0.4
+    \f
+
+    # Repeating it
+
+    A repeated command follows the job that is running, or starts a new one if that has failed. It succeeds at once if
+    the nodes have been removed. If one name is unknown, it removes no node, and exits with 2.
     """
     if (host is None) == (not names):
         raise click.UsageError("Pass either the NAME of a node or --host.")

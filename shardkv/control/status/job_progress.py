@@ -46,6 +46,7 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
     finished = {*job.done, *job.skipped}
     done, sizes = _planned(cluster, job)
     total = done + job.args.get("bytes_left", 0)
+    has_planned_bytes = bool(done) or any(map(any, sizes.values()))  # a plan may predate the first report of a load
     moving_bytes = moving_compressed_bytes = 0
     for number in sizes.keys() | transfers.keys():
         size, *later = sizes.get(number, [0])
@@ -54,7 +55,8 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
         elif number in transfers:
             sent, to_send = transfers[number]
             # The planned size stays. The files to send can be much larger: after a split, they have both halves.
-            size = size or (0 if number in sizes else to_send) or cluster.bytes_of(number)
+            if not has_planned_bytes:
+                size = to_send or cluster.bytes_of(number)
             done += min(size, size * sent // to_send if to_send else sent)
             if to_send:
                 moving_bytes += size

@@ -198,6 +198,18 @@ def test_the_progress_of_a_job_counts_planned_bytes_and_survives_a_retried_move(
     assert progress(4 * SHARD_BYTES) == (SHARD_BYTES, SHARD_BYTES)
 
 
+def test_the_files_of_an_empty_shard_do_not_count_in_the_total_of_a_job():
+    world = ReplicaWorld("ab", shards=4, replicas=1)
+    moves = [[shard.id, "n1", "n2", 0] for shard in world.shards if shard.node == "n1"]
+    moves[1][3] = SHARD_BYTES
+    world.ask("rebalance", moves=moves)
+    world._run_nodes = lambda: None
+    world.tick()
+    empty = world.book.shard(moves[0][0])
+    world.reported["n2"] = {"changes": [ChangeReport(empty.change.id, empty.id, "ship", 1, 4 * SHARD_BYTES)]}
+    assert describe_job(world.state(), world.jobs[0]).bytes_total == SHARD_BYTES
+
+
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_job_that_plans_in_stages_keeps_its_total(size, monkeypatch):
     monkeypatch.setattr(job_steps, "LIST_MAX", 6)
