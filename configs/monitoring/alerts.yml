@@ -45,7 +45,7 @@ groups:
         expr: >-
           max by (job, code, subject, step) (shardkv_finding{severity="warning",
           code!~"node_slow|overloaded|short_of_memory|disk_nearly_full|locks_in_doubt|job_waiting|certificate_expiring",
-          code!~"backup_damaged|follow_stalled|standby_behind|standby_paused|two_writable_sites|source_not_told"})
+          code!~"backup_damaged|follow_st.*|standby_behind|standby_paused|two_writable_sites|source_not_told"})
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -26,13 +26,17 @@ def backup_findings(status: Status, now_ms: int) -> Iterator[Finding]:
 
 def _follow_findings(followed: FollowedDocument, now_ms: int) -> Iterator[Finding]:
     age_s = (now_ms - (followed.others_ms or followed.taken_ms)) / 1000
-    if followed.behind or age_s - followed.every_ms / 1000 > STALLED_AFTER_S:
+    stored = f"All changes are stored up to {time_text(age_s)} ago. "
+    unfollow = " To end it permanently, run `shardkv backup unfollow`."
+    if followed.is_stopped:
+        yield finding("follow_stopped", "", "`backup follow` has stopped. ", stored, "Start it again.", unfollow)
+    elif followed.behind or age_s - followed.every_ms / 1000 > STALLED_AFTER_S:
         yield finding(
             "follow_stalled",
             "",
-            f"`backup follow` is stalled or stopped. All changes are stored up to {time_text(age_s)} ago. ",
+            ("`backup follow` is stalled or stopped. ", stored),
             f"It last failed for: {', '.join(followed.behind)}. " if followed.behind else "",
-            "See its output, or start it again. To end it permanently, run `shardkv backup unfollow`.",
+            ("See its output, or start it again.", unfollow),
         )
     if followed.unprotected:
         text = f"Not protected until `backup follow` has finished a backup: {', '.join(followed.unprotected)}."

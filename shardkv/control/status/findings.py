@@ -90,7 +90,7 @@ CODES = {
         FindingKind("warning"),
     ),
     **dict.fromkeys(
-        ("node_slow", "locks_in_doubt", "backup_damaged", "follow_stalled", "follow_unprotected"),
+        ("node_slow", "locks_in_doubt", "backup_damaged", "follow_stalled", "follow_stopped", "follow_unprotected"),
         FindingKind("warning", is_advice=False),
     ),
     **dict.fromkeys(
@@ -98,6 +98,7 @@ CODES = {
         FindingKind("progress", blocks_wait=True, is_advice=False),
     ),
     "balancing": FindingKind("progress", is_advice=False),  # in a growing cluster, that never ends
+    "data_leaving": FindingKind("progress", is_advice=False),
     "note": FindingKind("note"),
     "one_copy": FindingKind("note"),
     "no_replicas": FindingKind("note", is_advice=False),

@@ -5,6 +5,7 @@ import pytest
 from shardkv.errors import CursorExpired
 from shardkv.topology.tokens import TOKEN_OF
 from tests.shardkv.backup.world import Interrupted, cluster, contents, lose, wait_only
+from tests.worlds.following import following
 from tests.worlds.waiting import until
 
 KEYS = [b"%c:%03d" % (letter, number) for letter in b"bdfhmpsw" for number in range(40)]
@@ -107,3 +108,23 @@ def test_a_delete_that_stops_at_its_limit_hides_no_key_of_a_shard_that_is_merged
         restored = contents(world, "shop").keys()
         assert restored >= {key for key in in_right(lost) if key > b"h"}, "the delete never reached them"
         assert restored.isdisjoint(key for key in lost if key[:1] == b"f")
+
+
+@pytest.mark.long
+def test_follow_names_the_restore_and_reports_its_own_stop(tmp_path):
+    def codes():
+        return [each.code for each in world.admin.status().findings]
+
+    with cluster(tmp_path, 2) as world:
+        _, lost = fill_and_lose(world, tmp_path, "hash")
+        with following(world, tmp_path / "backups", keyspaces=["shop"]) as moment:
+            with world.client(keyspace="shop", timeout=60) as db:
+                db.put(lost[0], "later")
+            moment()
+            world.admin.restore_backup(tmp_path / "backups", lost=True, keyspace="shop")
+            until(lambda: any("end here" in each.warning for each in moment.reports))
+            moment()
+            assert "follow_stopped" not in codes()
+        [warning] = [each.warning for each in moment.reports if "end here" in each.warning]
+        assert "`backup restore --lost` has put back keys" in warning
+        assert "follow_stopped" in codes()
