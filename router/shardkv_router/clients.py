@@ -5,8 +5,9 @@ Invariant: only here do the keys of a call reach another client, and only one th
 
 import asyncio
 import logging
+from collections import Counter, defaultdict
 from collections.abc import Callable
-from itertools import batched, chain
+from itertools import batched
 
 from msgspec.structs import replace
 
@@ -63,8 +64,13 @@ class ClientOverview:
             ask_servers(self._topology(), server.me, Op.OWN_CLIENTS, request, list[ClientPart], omits_self=True),
         )
         parts: dict[str, ClientPart] = {}
-        for some in batched(chain(own, *others.values()), 10 * CLIENTS_PER_STEP, strict=False):
-            for part in some:
+        loads: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        by_server = {server.me().name: own} | {process.name: each for process, each in others.items()}
+        named = ((name, part) for name, server_parts in by_server.items() for part in server_parts)
+        for some in batched(named, 10 * CLIENTS_PER_STEP, strict=False):
+            for name, part in some:
+                if weight := round(1000 * part.status.weight):
+                    loads[part.status.id][name] += weight
                 part.add_to(parts)
             await asyncio.sleep(0)
         clients = sorted((part.status for part in parts.values()), key=lambda each: (-each.weight, each.name))
@@ -72,6 +78,8 @@ class ClientOverview:
             clients[limit:] = [each for each in clients[limit:] if each.snapshots]
         rights = self._rights(opened)
         for client in clients:
+            total = loads[client.id].total()
+            client.load_shares = {name: weight / total for name, weight in loads[client.id].most_common()}
             client.oldest_call = client.oldest_call and _as_seen_with(rights, client.oldest_call)
             client.snapshots = [_as_seen_with(rights, each) for each in client.snapshots]
         return Clients(clients, len(parts), silent)

@@ -73,6 +73,7 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
                 "address": health.addresses.get(record.name),
                 "restarts": record.restarts,
                 "memory_bytes": memory_bytes(pid) if memory and pid and not elsewhere else None,
+                "resident_bytes": _resident_bytes(pid) if memory and pid and not elsewhere else None,
                 "problem": record.problem or None,
                 "log": str(layout.log_of(record.name)),
             }
@@ -106,6 +107,14 @@ def memory_bytes(pid: int) -> int | None:
             with suppress(psutil.NoSuchProcess):  # an idle worker exits
                 total += memory_of(worker)
         return total
+    except psutil.Error:
+        return None
+
+
+def _resident_bytes(pid: int) -> int | None:
+    """Return the figure that the status page, the metrics and `top` show, or None if the process has ended."""
+    try:
+        return int(psutil.Process(pid).memory_info().rss)
     except psutil.Error:
         return None
 

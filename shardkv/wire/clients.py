@@ -109,6 +109,8 @@ class ClientStatus(msgspec.Struct, gc=False):
     """Its open snapshots."""
     watches: int = 0
     """Number of different ranges and channels on which its watches and subscriptions are waiting."""
+    load_shares: dict[str, float] = {}
+    """For each router and node that it calls: the share of its load there, from 0 to 1, the largest first."""
 
     @property
     def weight(self) -> float:

@@ -364,6 +364,9 @@ def status(
     A node's `shards` are those of which it is the primary. `in-sync changes` counts how often it has marked a follower
     as behind or in sync. That is normal after a restart or a move, and a sign of a slow node if it keeps rising.
 
+    A process's `memory` is its resident set, as on the status page. In JSON, that is `resident_bytes`. To add up
+    processes, use `memory_bytes`, which includes their workers and counts shared pages only in part.
+
     `p50` and `p99` cover the reads and writes of about the last 15 seconds.
 
     # Problems of a node

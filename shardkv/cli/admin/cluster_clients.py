@@ -68,8 +68,8 @@ def _report_silent(found: Clients, effect: str) -> int:
 
 
 def _text(found: Clients) -> str:
-    header = ("id", "name", "user", "address", "age", "calls/s", "rows/s", "bytes/s", "snapshots", "watches")
-    parts = [table((*header, "oldest open call"), [*map(_row, found.clients)])]
+    header = ("id", "name", "user", "address", "age", "calls/s", "rows/s", "bytes/s", "mostly on", "snapshots")
+    parts = [table((*header, "watches", "oldest open call"), [*map(_row, found.clients)])]
     if found.total > len(found.clients):
         parts.append(f"Listed {len(found.clients):,} of {found.total:,} clients. Pass --limit 0 for all.")
     snapshots = [
@@ -93,6 +93,7 @@ def _row(client: ClientStatus) -> tuple[str, ...]:
         rate_text(client.calls_s),
         rate_text(client.rows_s),
         size_text(client.bytes_s),
+        next((f"{name} ({share:.0%})" for name, share in client.load_shares.items()), "-"),
         str(len(client.snapshots) or "-"),
         str(client.watches or "-"),
         "-" if call is None else f"{duration_text(call.seconds)} {call.operation} {range_text(call)}",

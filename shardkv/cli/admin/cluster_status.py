@@ -269,7 +269,7 @@ def _processes(status: dict[str, Any]) -> str:
             process["state"],
             str(process["pid"] or "-"),
             process["address"] or "-",
-            "" if process["memory_bytes"] is None else f"{process['memory_bytes'] / 1e6:.0f} MB",
+            size_text(process["resident_bytes"]),
             str(process["restarts"]),
             versions.get(process["name"]) or "-",
         )

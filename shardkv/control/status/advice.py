@@ -214,19 +214,23 @@ def _node_findings(cluster: ClusterState, node: Node) -> Iterator[Finding]:
             (Step("recover", names, destroys_only_copy=True), "."),
         )
     if node.kept and node.state == "serving":
-        yield from (finding("data_kept", node.name, each) for each in _kept_advice(cluster, node))
+        yield from _kept_findings(cluster, node)
 
 
-def _kept_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:
+def _kept_findings(cluster: ClusterState, node: Node) -> Iterator[Finding]:
     shards, problem = cluster.topology.shards, f"Node {node.name} keeps data of "
     unknown = [each for each in node.kept if each not in shards and not has_ended(cluster.topology, each)]
     if known := [each for each in node.kept if each not in unknown]:
-        yield advice(
+        yield finding(
+            "data_leaving",
+            node.name,
             f"{problem}{listed(known)}, which it does not own. It is deleted automatically once the shards in its "
-            "range are served."
+            "range are served.",
         )
     if unknown:
-        yield advice(
+        yield finding(
+            "data_kept",
+            node.name,
             f"{problem}{listed(unknown)}, which the metadata does not know since it was rebuilt or restored. That may "
             "be the only copy, so it stays. To take it out of the cluster, ",
             (_removal(cluster, node.name), ". The data is then left in the node's directory."),

@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 
 REFRESH_WAIT_S = 0.5
 CHALLENGE = {"WWW-Authenticate": 'Basic realm="shardkv", charset="UTF-8"'}
+POLL_HEADER = "x-shardkv-poll"
+"""Marks the requests of an open page. It asks for a login by itself, where a challenge would make it look offline."""
 
 
 class WebLogin:
@@ -73,6 +75,7 @@ class WebLogin:
     async def refusal(self, request: Request) -> Response | None:
         """Return the response that refuses a request; None: it is allowed, and `request.state.rights` is set."""
         host = request.client.host if request.client else ""
+        challenge = None if POLL_HEADER in request.headers else CHALLENGE
         try:
             users, login = await self._current_users(), _login_of(request)
             user = users.get(login.user if login else self._anonymous) or UserDocument("")
@@ -83,7 +86,7 @@ class WebLogin:
             if login is not None:
                 await self._passwords.check(login, user.credentials, host)
         except AuthError as error:
-            return PlainTextResponse(f"{error}\n", 401, CHALLENGE)
+            return PlainTextResponse(f"{error}\n", 401, challenge)
         except UnavailableError as error:
             return PlainTextResponse(f"{error}\n", 503)
         if may_monitor:
@@ -91,7 +94,7 @@ class WebLogin:
             return None
         reason = "" if login or self.required else f"{other_account()}\n"
         # Not 403, after which a browser would never ask for another login.
-        return PlainTextResponse(f"{reason}Log in as a user with the right 'monitor'.\n", 401, CHALLENGE)
+        return PlainTextResponse(f"{reason}Log in as a user with the right 'monitor'.\n", 401, challenge)
 
     async def load(self) -> None:
         """Load the users and a first view of the cluster, so that an outage before the first visit locks nobody out."""

@@ -12,6 +12,8 @@ import { showSizes } from "./sizes.js";
 const POLL_MS = 2000;
 // Not relative: fetch refuses a URL with a login, which the address of the page may have.
 const OVERVIEW_URL = new URL("overview.json", location.origin + location.pathname);
+// With this header, a refusal has no challenge. A browser would hold the request back while it prompts for a login.
+const POLL_HEADERS = { "X-Shardkv-Poll": "1" };
 const TIMEOUT_MS = 10_000;
 const COLORS = 8;
 
@@ -53,7 +55,8 @@ function showOffline() {
 }
 
 function showLoggedOut() {
-  const text = "The login has ended. Reload the page, and log in as a user with the right `monitor`.";
+  const text = "The login has ended, or the cluster now requires one. "
+    + "Reload the page, and log in as a user with the right `monitor`.";
   showWithoutVerdict("warn", "Logged out", "Logged out", { text });
 }
 
@@ -66,9 +69,10 @@ const isResting = () => paused || (document.hidden && shownAtMs !== null);
 
 async function poll() {
   if (!isResting()) {
-    const response = await fetch(OVERVIEW_URL, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
+    const response = await fetch(OVERVIEW_URL, { headers: POLL_HEADERS, signal: AbortSignal.timeout(TIMEOUT_MS) })
+      .catch(() => null);
     const cluster = response?.ok ? await response.json().catch(() => null) : null;
-    if (response?.status === 401) { // each further request would prompt again
+    if (response?.status === 401) {
       isLoggedOut = true;
       return showLoggedOut();
     }

@@ -86,8 +86,9 @@ function progress(label, { bytes_done: done, bytes_total: total, bytes_s, eta_s 
 }
 
 function jobTitle(job) {
-  const subject = [job.shard != null && `shard ${job.shard}`, job.node].filter(Boolean).join(" to ");
-  return h("b", {}, `Job ${job.id}: ${job.title} ${subject || (job.keyspace ? `of keyspace ${job.keyspace}` : "")}`);
+  const subject = [job.shard != null && `shard ${job.shard}`, job.node].filter(Boolean).join(" to ")
+    || (job.keyspace ? `of keyspace ${job.keyspace}` : "");
+  return h("b", {}, `Job ${job.id}: ${job.title} ${subject}`);
 }
 
 function lastJobRow(job, atMs) {

@@ -1,5 +1,6 @@
 """The status page in Chromium."""
 
+import re
 import shutil
 from functools import partial
 
@@ -8,7 +9,7 @@ import pytest
 from shardkv import Admin
 from tests.worlds.cluster import frozen
 from tests.worlds.waiting import until
-from tests.worlds.web import ODD_QUEUE_SHOWN, mostly_frozen, repeating, shards_of
+from tests.worlds.web import ODD_QUEUE_SHOWN, mostly_frozen, repeating, shards_of, web_world
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed")]
 
@@ -49,6 +50,41 @@ def test_it_lists_the_clients_with_their_names_as_text(world, page):
     with world.client(client_name=name, timeout=30) as db, repeating(lambda stop: db.get("key")):
         shows(page, "#clients tbody tr", name)
     assert "status page" in page.inner_text("#clients") and not page.locator("#bold").count()
+
+
+def test_a_phone_shows_who_loads_a_node_who_has_left_and_who_holds_a_snapshot(world, page):
+    with world.client(client_name="hot", timeout=30) as db, repeating(lambda stop: db.get("key")):
+        until(lambda: re.search(r"hot\n.*\s+node-\d \((9\d|100)%\)", page.inner_text("#clients")))
+    overview = world.web.overview()
+    overview["clients"]["rows"][0] |= {"connections": 0, "snapshots": 1}
+    page.route("**/overview.json", lambda route: route.fulfill(json=overview))
+    page.set_viewport_size({"width": 390, "height": 844})
+    for text in ("has left", "holds 1 snapshot", "Mostly on"):
+        box = page.locator("#clients").get_by_text(text).bounding_box()
+        assert 0 <= box["x"] < box["x"] + box["width"] <= 390
+
+
+def test_it_names_the_keyspace_of_a_job(world, page):
+    with Admin(world.address) as admin:
+        admin.create_keyspace("orders", shards=1)
+        admin.wait_job(admin.set_replicas("orders", 3).id)
+        shows(page, "#jobs", "replicas of keyspace orders")
+        admin.drop_keyspace("orders")
+        admin.wait_ready()
+
+
+def test_an_open_page_asks_for_a_login_once_the_cluster_requires_one(page, tmp_path):
+    with web_world(tmp_path, "--nodes", "1", "--shards", "2") as own:
+        other = page.context.browser.new_page()
+        other.goto(own.web.url)
+        shows(other, "#figures", "on 1 node")
+        own.run("cluster", "down", "--data-dir", str(own.data_dir))
+        own.run("cluster", "up", "--detach", "--secure", "--data-dir", str(own.data_dir))
+        try:
+            shows(other, "#health", "log in as a user")
+            assert own.web.request("/")[0] == 401
+        finally:
+            own.run("cluster", "down", "--data-dir", str(own.data_dir))
 
 
 def test_it_works_by_keyboard_on_a_phone_and_in_the_dark(world, page):
