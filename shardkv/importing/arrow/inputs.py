@@ -48,6 +48,8 @@ DECODER_EXPANSION = 100
 """It may also take this many times the size of the file, since one page or batch can have all its rows."""
 DECODER_COLUMN_BYTES, DECODER_COLUMNS_MAX = 4 * MIB, 1024
 """It holds a page or a batch of every column that it reads, and usual ones take up to this much."""
+INDEXES_BYTES = 4 * MIB
+"""Page indexes and Bloom filters, which lie between the data and the footer, rarely take more."""
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError, MemoryError)
 _UNSUPPORTED = re.compile(r"(?i)not (yet )?(supported|implemented)|unsupported|unrecognized type|precision out of")
@@ -72,6 +74,9 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         total = sum(group.num_rows for group in groups)
         if total != parquet.metadata.num_rows:
             raise OSError("its counts of rows differ")
+        if _is_joined(stream, file.size, parquet.metadata):
+            problem = f"{file.name} consists of several Parquet files, and only the footer of the last can be read."
+            raise InvalidArgument(problem, hint="Import the original files, or their folder.")
     if file.lacks_manifest and is_exported(schema):
         raise InvalidArgument(
             f"{file.name} is part of an export, but its folder has no {MANIFEST}, so it may be incomplete.",
@@ -106,6 +111,19 @@ def _description_in(
         return None
     found = parse_description(data, file.name)
     return found if has_digest(stream, found, shape_of(schema.names, metadata.num_rows)) else None
+
+
+def _is_joined(stream: BinaryIO, size: int, metadata: pq.FileMetaData) -> bool:
+    """A footer counts from the start of its own file. Files before that look like a gap in front of it."""
+    if not metadata.num_row_groups or not metadata.num_columns:
+        return False
+    last = metadata.row_group(metadata.num_row_groups - 1).column(metadata.num_columns - 1)
+    data_end = (last.dictionary_page_offset or last.data_page_offset) + last.total_compressed_size
+    gap = size - len(b"sizePAR1") - metadata.serialized_size - data_end
+    if not 0 < gap < size:
+        return False
+    start = stream.seek(max(0, gap - INDEXES_BYTES))
+    return b"\0PAR1PAR1" in stream.read(gap + len(b"PAR1") - start)
 
 
 def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch], rules: RowRules) -> None:

@@ -120,6 +120,14 @@ def test_an_enum_of_parquet_is_text_at_any_depth(tmp_path):
     assert next(batches_of(file)).keys == [b"PAID"]
 
 
+@pytest.mark.parametrize("has_index", [False, True])
+def test_joined_parquet_files_are_not_taken_for_one_of_them(tmp_path, has_index):
+    files = [Path(write(tmp_path / f"{number}", {"id": [number]}, write_page_index=has_index)) for number in (1, 2)]
+    assert values_of(files[1]) == [{"id": 2}]
+    with pytest.raises(InvalidArgument, match="several Parquet files"):
+        values_of(write(tmp_path / "both", b"".join(map(Path.read_bytes, files))))
+
+
 def stream_of(columns):
     table, sink = pa.table(columns), io.BytesIO()
     with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as writer:

@@ -198,8 +198,8 @@ def import_command(
 
     # Text files
 
-    JSON can be objects that follow each other, on one line each or indented, or arrays of objects. Files of one format
-    may be joined, as by `cat`.
+    JSON can be objects that follow each other, on one line each or indented, or arrays of objects. Text files of one
+    format may be joined, as by `cat`.
 
     The delimiter can be a comma, semicolon, tab, vertical bar, or the one in a `sep=` line. If two of them fit the
     header and the first rows, the import asks for --delimiter.
