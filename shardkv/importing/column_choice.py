@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 
-from shardkv.importing.rows import Columns, folded, listed, look_up
+from shardkv.importing.rows import Columns, folded, look_up
 
 
 class ColumnChoice:
@@ -24,8 +24,6 @@ class ColumnChoice:
         self._given = {*map(folded, given)}
         self._columns = columns
         self._ignore = ignore
-        self._found: set[str] | None = None
-        """None until it has seen a row."""
         self.kept = lru_cache(256)(self._kept)
 
     def __bool__(self) -> bool:
@@ -35,7 +33,6 @@ class ColumnChoice:
         own = {name: name for name in names}
         spelled = {name: look_up(own, name) for name in (*self._columns, *self._ignore)}
         by_field = self.by_field(names)
-        self._found = {name for name in spelled if spelled[name] is not None}.union(by_field, self._found or ())
         wanted: Iterable[str] = map(spelled.__getitem__, self._columns) if self._columns else names
         kept = set(wanted).union(*by_field.values()).difference(map(spelled.get, self._ignore))
         return [name for name in names if name in kept]
@@ -53,20 +50,6 @@ class ColumnChoice:
 
     def apply(self, record: Columns) -> Columns:
         return {name: record[name] for name in self.kept(tuple(record))}
-
-    def missing(self, option: str = "--columns") -> list[str]:
-        """Return the names of an option that no row has had."""
-        if self._found is None:
-            return []
-        names = self._columns if option == "--columns" else self._ignore
-        return [name for name in names if name.strip() and name not in self._found and folded(name) not in self._given]
-
-    def warnings(self, options: Iterable[str] = ("--columns", "--ignore")) -> list[str]:
-        return [
-            f"Warning: no row has the column {listed(missing)} of {option}. Check the spelling."
-            for option in options
-            if (missing := self.missing(option))
-        ]
 
     def matched(self, columns: Sequence[str]) -> set[str]:
         """Return the names of both options that stand for one of these columns."""

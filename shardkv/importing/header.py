@@ -91,12 +91,12 @@ def find_header(
 def distinct_names(cells: list[str]) -> list[str]:
     """Name each column that has no name of its own by its position, as in column_1, or price_3 and price_4.
 
-    None of several equal names stays, so that no option can mean just one of them by accident. An empty last one stays.
+    None of several equal names stays, so that no option can mean just one of them by accident.
     """
     counts = Counter(cells)
     names = []
     for position, name in enumerate(cells, 1):
-        if counts[name] > 1 or (not name and position < len(cells)):
+        if counts[name] > 1 or not name:
             name = f"{name or 'column'}_{position}"
             while name in counts:
                 name += "_"

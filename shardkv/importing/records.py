@@ -5,7 +5,7 @@ Invariant: a value is stored with the kind that the application reads, or the im
 
 import shlex
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from dataclasses import field as dataclass_field
@@ -165,12 +165,6 @@ class RecordRules(msgspec.Struct, frozen=True):
     def choice(self, columns: Sequence[str], ignore: Sequence[str], above: FolderColumns) -> ColumnChoice:
         field_of = partial(_field_named, fields=known_fields(self.definition, self.cells.types))
         return ColumnChoice(columns, ignore, self.fields_named(above), lru_cache(1024)(field_of))
-
-    def unknown(self, columns: Iterable[str]) -> list[str]:
-        """Return the columns that are no fields of the table. Without a history, any may be one."""
-        fields = known_fields(self.definition, self.cells.types)
-        others = [column for column in columns if column not in OWN_COLUMNS] if self.definition.history.types else []
-        return [column for column in others if not _field_named(column, fields)]
 
 
 class RecordBuilder(ABC):
@@ -340,8 +334,6 @@ class RecordBuilder(ABC):
         document = {}
         is_expected = False
         for column, cell in columns.items():
-            if column == cell == "":  # every line ends with the delimiter
-                continue
             if column not in self._field_names:
                 if not is_expected:
                     self.expect([*columns])
@@ -588,10 +580,7 @@ class RecordFile(RecordBuilder):
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""
-        if self._field_names:
-            with suppress(ValueError):  # rows may spell a name differently
-                self._choice.kept(tuple(self._field_names))
-        return [*self.reader.notes(), *super().notes(), *self._choice.warnings()]
+        return [*self.reader.notes(), *super().notes()]
 
     def batches(self, rows_max: int, bytes_min: int) -> Iterator[ImportBatch]:
         """Like `ImportReader.batches`. It reads one record with all checks, and the like ones after it as a block."""
@@ -633,7 +622,7 @@ class RecordFile(RecordBuilder):
         if any(self._take_own(own, EXACT_FIELDS) or ()) or any(None in own.get(column, ()) for column in self._added):
             return False
         columns = {column: [text] * len(block) for column, text in self._added.items()} | own
-        if "" in columns or self._quotes_may_matter(columns, block.ends[-1]):
+        if self._quotes_may_matter(columns, block.ends[-1]):
             return False
         if documents := self._documents(columns, len(block)):
             self.lines.take(block.ends[-1])
@@ -689,7 +678,7 @@ class TypedRecords(RecordBuilder):
         with suppress(ValueError):  # the row of a bad expiry is found below
             fields = dict(cells)
             expiries = self._expiries(fields, len(numbers))
-            is_ordinary = not any(self._take_own(fields, EXACT_FIELDS) or ()) and "" not in fields
+            is_ordinary = not any(self._take_own(fields, EXACT_FIELDS) or ())
             if is_ordinary and (documents := self._documents(fields, len(numbers))):
                 self._add(batch, documents, numbers, expiries)
                 return batch

@@ -158,7 +158,7 @@ class ArrowRows:
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""
-        for warning in self.warnings + self._choice.warnings() + (self._records.notes() if self._records else []):
+        for warning in self.warnings + (self._records.notes() if self._records else []):
             note(f"{self._part.name}: {warning}")
 
     def _convert(self, records: pa.RecordBatch) -> ImportBatch:
@@ -200,15 +200,6 @@ class ArrowRows:
         numbers = list(range(self.next_row, self.next_row + count))
         return ImportBatch(keys, values, expiries, numbers, sum(key_sizes) + sum(value_sizes), key_samples=samples)
 
-    def _check_digits(self, name: str, fields: list[Any]) -> None:
-        if type(fields[0]) is float and any(type(each) is float and abs(each) >= 2**53 for each in fields):
-            warning = (
-                f"Warning: the column {quoted(name)} has floats from 2^53, so its ids may have lost digits. "
-                "Write it as integers or strings."
-            )
-            if warning not in self.warnings:
-                self.warnings.append(warning)
-
     def _keys(
         self,
         template: KeyTemplate,
@@ -230,7 +221,6 @@ class ArrowRows:
                 fields = to_objects(column)
             texts = _formatted(name, fields, spec)
             samples += zip(repeat(name), texts[:SAMPLE_ROWS])
-            self._check_digits(name, fields)
             if (padded := template.padded.get((name, spec))) and padded.problem(texts):
                 at = next(at for at, text in enumerate(texts) if padded.problem([text]))
                 self.warnings += template.order_warning(name, spec, texts[at], f"Row {self.next_row + at}")
@@ -286,6 +276,11 @@ def _formatted(name: str, fields: list[Any], spec: str) -> list[str]:
         return fields
     if kinds == {int} and (not spec or spec[-1] in "dxXob"):
         return list(map(format, fields, repeat(spec)))
+    if float in kinds and not spec and any(type(each) is float and abs(each) >= 2**53 for each in fields):
+        raise ValueError(
+            f"its {quoted(name)} is a float from 2^53, so this id may have lost digits; write the column as integers "
+            f"or strings, or accept the rounded number with {{{name}:.0f}} in --key"
+        )
     exact = (field if isinstance(field, str) else msgspec.Raw(_encode(field)) for field in fields)
     return [format_column(name, {name: field}, spec) for field in exact]
 

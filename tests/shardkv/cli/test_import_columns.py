@@ -56,7 +56,9 @@ def test_rows_and_files_may_lack_the_columns_that_others_have(importer, monkeypa
     sparse = '{"sku": "salt"}\n' + TEXTS[2]
     for files in ([write("a", sparse)], [piped(monkeypatch, sparse)], [write("b", "sku\nsalt\n"), write("c", CSV)]):
         assert importer(*files, "--key", "sku", "--columns", "price")["imported"] == 3
-        assert importer.rows() == expected
+        assert importer.rows() == expected and "price" not in importer.messages
+    importer(write("d", {"sku": ["salt"]}), "c", "--key", "sku", "--columns", "price")
+    assert importer.rows() == expected and "price" not in importer.messages
 
 
 def test_a_column_of_the_last_row_can_be_ignored(importer, monkeypatch):

@@ -63,6 +63,7 @@ FORMS = [
     ("Stock, May\n" + CSV.replace("2,", "\nid,name\n2,"), (), "1 repeated header (line 5)"),
     (CSV + ",\n\n , \n", (), "3 empty rows (first on line 4)"),
     (CSV.replace("\n", ",,\r"), (), "commas"),
+    (CSV.replace("\n", ",\n"), (), 'called "column_3"'),
     (json.dumps(ITEMS, indent=2), (), "a JSON array"),
     ("\ufeff" + JSONL, (), "byte order mark, JSON lines"),
 ]
@@ -182,7 +183,7 @@ def test_rows_that_equal_the_header_can_be_kept(run, router):
 
 
 def test_detection_changes_no_stored_row():
-    assert items_of(" ID ,Name,\n 1 ,a;b;c;d,\n") == [{" ID ": " 1 ", "Name": "a;b;c;d", "": ""}]
+    assert items_of(" ID ,Name,\n 1 ,a;b;c;d,\n") == [{" ID ": " 1 ", "Name": "a;b;c;d"}]
     assert items_of("id\nid\n \nid;x\n") == [{"id": "id"}, {"id": " "}, {"id": "id;x"}]
     assert items_of("[n],id\n1,2\n") == [{"[n]": "1", "id": "2"}]
     assert items_of(JSONL, "plain.jsonl.gz") == items_of(JSONL, "export.csv", key="ID") == ITEMS

@@ -257,6 +257,7 @@ def test_a_column_that_would_give_wrong_keys_or_values_is_refused(importer):
         ([1, 2], {"x": [2.0]}, "one id"),
         ([1, 2], "x\n2.0\n", "one id"),
         ([noon], {"x": [noon.replace(tzinfo=UTC)]}, "one instant"),
+        ([2.0**60], {"x": [1.0]}, "lost digits"),
         ([1], pa.table([[2]], pa.schema([pa.field("x", "int64", metadata={"ARROW:extension:name": "odd"})])), "raw"),
     ]:
         message = importer.refused(write("a", {"x": first}), write("b", second), "--key", "x")
