@@ -36,7 +36,7 @@ def test_a_misspelled_name_stops_the_import_before_its_first_row(importer, monke
 
 def test_options_that_leave_no_column_are_refused(importer):
     assert "leaves nothing" in importer.refused(write("a", CSV), "--key", "sku", "--columns", "sku", "--ignore", "SKU")
-    assert "No row has" in importer.refused("a", "--key", "sku", "--columns", "")
+    assert "--columns is empty" in importer.refused("a", "--key", "sku", "--columns", "")
 
 
 def test_a_data_frame_is_checked_too(importer):

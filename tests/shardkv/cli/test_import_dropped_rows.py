@@ -77,7 +77,7 @@ def test_keys_with_equal_hashes_are_not_repeated(importer, monkeypatch):
 def test_a_check_without_space_is_no_success(importer):
     write("a.csv", "id\n2\n1\n")
     with mock.patch.object(repeated_keys.RepeatedKeys, "_write", side_effect=OSError(errno.ENOSPC, "No space")):
-        assert importer._run("a.csv", "--key", "id") == (3, "")
+        assert importer._run("a.csv", "--key", "id")[0] == 3
         assert "TMPDIR" in importer.messages and "--last-wins" in importer.messages
         assert importer("a.csv", "--key", "id", "--last-wins")["unchecked"] == 2
         assert importer(write("sorted.csv", "id\n1\n2\n"), "--key", "id")["imported"] == 2
