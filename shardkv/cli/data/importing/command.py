@@ -116,7 +116,7 @@ class FileOrUrl(click.Path):
         if not value.startswith(S3):
             return parse_url(value)
         if {"@", ":"} & set(value.removeprefix(S3).partition("/")[0]):
-            self.fail("Write s3://BUCKET/PREFIX. Keys and the endpoint come from the AWS_ variables.", param, ctx)
+            self.fail("Write s3://BUCKET/PREFIX. Keys and the endpoint come from AWS_ variables or ~/.aws.", param, ctx)
         return value
 
 
