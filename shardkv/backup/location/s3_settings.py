@@ -135,21 +135,22 @@ def _server(variables: Mapping[str, str]) -> tuple[dict[str, str], bytes]:
     profile = read_profile(variables)
     settings = profile.settings or {}
 
-    def setting(key: str, variable: str) -> tuple[str, str]:
+    def setting(variable: str) -> tuple[str, str]:
         """Return the name that messages show, and the value."""
         if variables.get(variable):
             return variable, variables[variable]
+        key = variable.removeprefix("AWS_").lower()
         return f"{key} in the AWS profile {profile.name}", settings.get(key, "")
 
-    def is_on(key: str) -> bool:
-        return setting(key, f"AWS_{key.upper()}")[1].lower() in TRUE
+    def is_on(variable: str) -> bool:
+        return setting(variable)[1].lower() in TRUE
 
     server = {"endpoint": _url(variables, ENDPOINTS)}
-    if not server["endpoint"] and not is_on("ignore_configured_endpoint_urls"):
+    if not server["endpoint"] and not is_on("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"):
         if profile.settings is None and profile.name != "default":
             hint = "Correct AWS_PROFILE, unset it, or set AWS_ENDPOINT_URL."
             raise InvalidArgument(f"The AWS profile {profile.name} could not be found.", hint=hint)
-        name, url = setting("endpoint_url", ENDPOINTS[1])
+        name, url = setting("AWS_ENDPOINT_URL")
         if url:
             has_region = any(map(variables.get, REGIONS))
             server = {
@@ -157,11 +158,11 @@ def _server(variables: Mapping[str, str]) -> tuple[dict[str, str], bytes]:
                 "region": "" if has_region else settings.get("region", ""),
             }
             _check_region(f"region in the AWS profile {profile.name}", server["region"])
-    for key in ("use_fips_endpoint", "use_dualstack_endpoint"):
-        if is_on(key) and not server["endpoint"]:
-            name, _ = setting(key, f"AWS_{key.upper()}")
+    for variable in ("AWS_USE_FIPS_ENDPOINT", "AWS_USE_DUALSTACK_ENDPOINT"):
+        if is_on(variable) and not server["endpoint"]:
+            name, _ = setting(variable)
             raise InvalidArgument(f"{name} is not supported.", hint="Set AWS_ENDPOINT_URL to that endpoint.")
-    name, path = setting("ca_bundle", "AWS_CA_BUNDLE")
+    name, path = setting("AWS_CA_BUNDLE")
     return server, _certificates(name, path) if path else b""
 
 
