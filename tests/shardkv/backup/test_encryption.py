@@ -139,16 +139,18 @@ def test_a_backup_of_another_location_with_the_same_key_is_refused(world, encryp
 
 
 @pytest.mark.parametrize("command", ["create", "follow", "list", "verify", "prune", "restore"])
-def test_a_key_that_does_not_fit_is_explained_and_changes_nothing(world, encrypted, golden, key, capsys, command):
+def test_a_key_that_does_not_fit_is_explained_and_changes_nothing(
+    world, encrypted, golden, key, capsys, monkeypatch, command
+):
     wrong = write_key(key.with_name("wrong"), "ab" * 32)
-    router = ["--router", world.addresses[0]]
+    monkeypatch.setenv("SHARDKV_ROUTER", world.addresses[0])
     for location, options, reason in [
         (encrypted, [], "is encrypted, but no key was given. Pass its key with --key-file"),
         (encrypted, ["--key-file", str(wrong)], f"is encrypted with another key than that in {wrong}."),
         (golden, ["--key-file", str(key)], "has backups that are not encrypted"),
     ]:
         before = snapshot(location)
-        assert main([*router, "backup", command, str(location), *options]) == 2
+        assert main(["backup", command, str(location), *options]) == 2
         printed = "".join(capsys.readouterr())
         assert f"{location} {reason}" in printed
         assert GOLDEN_KEY[:16] not in printed and "abababab" not in printed
@@ -156,11 +158,12 @@ def test_a_key_that_does_not_fit_is_explained_and_changes_nothing(world, encrypt
 
 
 @pytest.mark.parametrize(("command", "code"), [("list", 0), ("prune --wait 0.3", 3), ("create --wait 0.3", 3)])
-def test_a_key_from_a_pipe_lasts_for_the_whole_command(world, encrypted, key, command, code):
+def test_a_key_from_a_pipe_lasts_for_the_whole_command(world, encrypted, key, monkeypatch, command, code):
     reading, writing = os.pipe()
     os.write(writing, GOLDEN_KEY.encode())
     os.close(writing)
-    words = ["--router", world.addresses[0], "backup", *command.split(), str(encrypted)]
+    monkeypatch.setenv("SHARDKV_ROUTER", world.addresses[0])
+    words = ["backup", *command.split(), str(encrypted)]
     with open(reading), open_objects(with_key(encrypted, key)).locked():
         assert main([*words, "--key-file", f"/dev/fd/{reading}"]) == code
 

@@ -190,8 +190,9 @@ def test_what_root_writes_belongs_to_the_owner_of_the_location(world, tmp_path):
 @pytest.mark.parametrize("command", ["create", "prune"])
 def test_a_command_can_wait_for_the_lock(world, golden, capsys, monkeypatch, command):
     def run(*options):
-        return main(["--router", world.addresses[0], "backup", command, str(golden), *options])
+        return main(["backup", command, str(golden), *options])
 
+    monkeypatch.setenv("SHARDKV_ROUTER", world.addresses[0])
     with ExitStack() as lock:
         lock.enter_context(Directory(str(golden)).locked())
         assert (run(), run("--wait", "0.1"), run("--wait", "-1")) == (3, 3, 2)
@@ -202,9 +203,10 @@ def test_a_command_can_wait_for_the_lock(world, golden, capsys, monkeypatch, com
 
 def test_a_new_location_is_announced_and_quiet_prints_only_warnings(world, tmp_path, capsys, monkeypatch):
     def run(*words):
-        assert main(["--router", world.addresses[0], "backup", *words]) == 0
+        assert main(["backup", *words]) == 0
         return capsys.readouterr()
 
+    monkeypatch.setenv("SHARDKV_ROUTER", world.addresses[0])
     monkeypatch.chdir(tmp_path)
     assert f"new backup location in {tmp_path}/here" in run("create", "here").err
     assert "new backup location" not in run("create", "here").err
