@@ -42,9 +42,6 @@ def work(queues: str, handler: str, **options: Any) -> None:
     Example:
       shardkv queue work tasks:mail tasks:send --concurrency 4
     """
-    given = click.get_current_context().find_root().params
-    if given.get("router") or given.get("keyspace"):
-        raise click.UsageError("The program's own client chooses the cluster, so leave out --router and --keyspace.")
     sys.path.insert(0, os.getcwd())
     found, function = _imported(queues), _imported(handler)
     listed: list[Any] = list(found) if isinstance(found, Mapping | list | tuple) else [found]

@@ -224,4 +224,4 @@ def test_work_says_what_is_wrong_with_a_name(run, monkeypatch, name, problem):
 
 def test_work_refuses_a_keyspace_that_it_would_ignore(run):
     done = run("--keyspace", "other", "queue", "work", "os:sep", "os:getcwd")
-    assert done.code == 2 and "leave out --router and --keyspace" in str(done.err)
+    assert done.code == 2 and "--keyspace does not apply" in str(done.err)
