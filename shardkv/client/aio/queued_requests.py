@@ -6,6 +6,7 @@ Invariant: every kind of call waits in a window. Only calls on one key pass them
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from math import inf
 from typing import cast
 
 from shardkv.client.aio.place import PLACE, Place, obstacle_in
@@ -16,10 +17,14 @@ from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall
 from shardkv.client.core.retries import Attempts
 from shardkv.client.core.transaction_calls import ClaimCall
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardKVError
+from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.wire.frames import Message, Read
 from shardkv.wire.messages import Count
 from shardkv.wire.operations import work_of
 from shardkv.wire.spans import is_one_key
+
+HOLDER_PLACES = 4096
+"""For the extensions and releases of locks. A busy loop delays their answers, but a small window loses the locks."""
 
 
 class QueuedRequests(QueuedCall):
@@ -28,6 +33,8 @@ class QueuedRequests(QueuedCall):
     _place: Place | None = None
 
     def _open(self, name: WindowName, cost: int) -> Window:
+        if name.kind is WriteCall and name.obstacle is None and LEASE_ENDS_AT.get() != inf:
+            return self._windows.open(name, self._timeout_s, HOLDER_PLACES * cost)
         is_count = isinstance(name.kind, type) and issubclass(name.kind, CountCall)
         return self._windows.open(name, self._timeout_s, FIXED_PLACES * cost * is_count)
 

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, LockHeld, LockLost, OutcomeUnknown
+from shardkv.client.aio.queued_call import QueuedCall
 from shardkv.locks import waiting
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in, parametrize_form
@@ -388,3 +389,15 @@ def test_an_extension_is_recognized_with_any_codec(shared_cluster, monkeypatch, 
         with db.lock("l", ttl=600) as lock:
             extend_without_a_reply(db, lock, monkeypatch)
         assert not db.exists("l")
+
+
+async def test_the_extensions_and_releases_of_many_locks_wait_in_no_line(async_db, monkeypatch):
+    async with async_db:
+        locks = [async_db.lock(f"l{number}", ttl=600) for number in range(100)]
+        await asyncio.gather(*(lock.acquire() for lock in locks))
+        async_db._transport.windows.free_bytes = 0  # as in a crowd of other calls
+        with monkeypatch.context() as patch:
+            patch.setattr(QueuedCall, "_wait", lambda *args: pytest.fail("A holder waits."))
+            await asyncio.gather(*(lock.extend() for lock in locks))
+            await asyncio.gather(*(lock.release() for lock in locks))
+        assert await async_db.count() == 0
