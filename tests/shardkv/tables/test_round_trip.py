@@ -6,6 +6,7 @@ import dataclasses
 import gzip
 import json
 import lzma
+import os
 import random
 import re
 import shutil
@@ -28,6 +29,7 @@ import pytest
 from shardkv import Client, Table
 from shardkv.importing import parts
 from tests.cases import long_only, seeds
+from tests.worlds.s3_mock import LOCATION, mock_s3
 
 pytestmark = pytest.mark.blocking_only
 
@@ -309,6 +311,21 @@ def test_a_folder_of_exports_is_imported_without_their_descriptions(db, products
         emptied(products)
         succeeded(command("table", "import", "products", *words))
         assert_restored(db, products)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("file", ["a.csv", "a.parquet"])
+def test_an_export_is_recognized_in_s3(db, products, command, file):
+    Path("in").mkdir()
+    succeeded(command("table", "export", "products", f"in/{file}"))
+    Path("in/foreign.csv").write_text("id,stock\n3,0\n")
+    emptied(products)
+    with mock_s3() as s3:
+        os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+        s3.load(Path("in"))
+        succeeded(command("table", "import", "products", LOCATION, "--last-wins"))
+    assert_restored(db, products)
+    assert products.migrate(pytest.fail, name="cents") == 0
 
 
 def test_an_export_resumes_after_its_last_batch(db, products, command, monkeypatch):

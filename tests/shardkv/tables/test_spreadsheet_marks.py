@@ -80,3 +80,10 @@ def test_marks_in_a_header_and_in_other_formats(cells, command):
     assert list(cells.scan()) == [Cell(1, "'tis"), Cell(2, "'=1")]
     assert command("export", "-", "--spreadsheet").text.startswith("'@id,")
     assert command("export", "-", "--spreadsheet", "--format", "jsonl").code == 2
+
+
+@pytest.mark.parametrize("words", [[], ["--spreadsheet"]])
+def test_an_apostrophe_after_a_delimiter_stays(cells, command, words):
+    """Other programs, and exports up to 0.11.0, write such texts as they are."""
+    assert command("import", "-", *words, stdin=b"@id,=text\n1,\"split(a,'-');'=1\"\n").code == 0
+    assert cells.get(1).text == "split(a,'-');'=1"
