@@ -131,7 +131,8 @@ class RandomTable(Layer):
         rows = [row for row in db.scan(prefix=self.prefix, with_ttl=True) if not row[0].startswith(self.prefix + b"!")]
         records = db.table(self.table).scan() if self.exists(db) else (self.record(row[1:]) for row in rows)
         pairs = zip(rows, records, strict=True)
-        return {key: (msgspec.json.encode(record), steps_of(ttl)) for (key, _, ttl), record in pairs}
+        complete = dataclasses.replace  # msgspec omits the defaults that a decoded dataclass leaves to its class
+        return {key: (msgspec.json.encode(complete(record)), steps_of(ttl)) for (key, _, ttl), record in pairs}
 
     def verify(self, db):
         if self.exists(db):
