@@ -67,7 +67,8 @@ def _refusal(part: InputPart, line: int | None, key: bytes, owner: KeyOwner, key
     return InvalidArgument(
         f"{place}: the key {printable(key[:200])} belongs to {owner}, which exists. Plain writes would break it.",
         detail={owner.KIND: owner.name},
-        hint=f"{records}To replace the {owner.KIND}, first run `{delete}`. Or import into another keyspace.",
+        hint=f"{records}To replace the {owner.KIND}, first run `{delete}`. If an import of these files has begun it, "
+        "pass --resume.",
     )
 
 
@@ -128,7 +129,7 @@ def repair_imported(db: Client[bytes], prefixes: Collection[bytes], meter: Impor
     """Repair the owners that an import has created. Raises the errors of `repair_all`."""
 
     def report(owner: KeyOwner, keys: int) -> None:
-        meter.for_check(0).within_task(0, 0)
+        meter.for_check(0).within_task(0, keys)
 
     def repair() -> None:
         owners = owners_with(db._raw, prefixes)

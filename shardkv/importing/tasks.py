@@ -64,11 +64,11 @@ class ImportMeter:
         self.within_task(0, 0)
 
     def for_check(self, total: int) -> ImportMeter:
-        """Return the meter of a check. It reports neither rows nor notes, which the import itself does."""
+        """Return the meter of a check. It reports no notes, since the import itself does."""
 
         def report(progress: ImportProgress) -> None:
             if not progress.note:
-                self._on_progress(ImportProgress("checking", progress.done, total, self._rows))
+                self._on_progress(ImportProgress("checking", progress.done, total, progress.rows))
 
         return ImportMeter(report)
 

@@ -4,14 +4,17 @@ Invariant: a table owns keys only while its definition exists.
 """
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from itertools import batched
+from math import inf
 from typing import Self
 
 from shardkv.errors import InvalidRecord, UniqueViolation
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.owners import ALL_KEYS, KeyOwner, OnRepairing, listed
+from shardkv.limits import MIB
+from shardkv.tables.checks import check_record
 from shardkv.tables.definition import TableDefinition, TableKeys, parse_definition
 from shardkv.tables.reports import TableProblem, TableReport
 from shardkv.tables.schema import NAME, TableSchema
@@ -26,14 +29,18 @@ _PREFIX = NAME.pattern.encode() + b"+:"
 _BESIDE_RECORDS = rb"!(?:definition\Z|(?:fence|progress|builder|migration)\.|note~)"
 _DEFINITION_START = b'{"format":'
 """Any other value under the key of a definition belongs to another program."""
-PAGE_KEYS = 5000
+PAGE_KEYS = 2000
+PAGE_BYTES = 4 * MIB
+
+type _Row = tuple[bytes, bytes, float]
+"""A key, its value, and its TTL."""
 
 
 class TableOwner(KeyOwner):
     KIND = "table"
     SPACE = ALL_KEYS
     PREFIX = re.compile(_PREFIX)
-    KEY = re.compile(rb"%s(?=%s|.*[#}]\Z)" % (_PREFIX, _BESIDE_RECORDS), re.DOTALL)
+    KEY = re.compile(rb"%s(?=%s|.*#\}?\Z)" % (_PREFIX, _BESIDE_RECORDS), re.DOTALL)
     SAME_OWNER = re.compile(rb"[\w./-]{0,100}+.", re.DOTALL)
     HOW_TO_DELETE = "To delete an index, call drop_index."
 
@@ -76,23 +83,26 @@ class TableOwner(KeyOwner):
         return self._definition is not None and bool(self._definition.maintained())
 
     def repair(self, db: RawStore, span: Span, on_progress: OnRepairing) -> None:
-        """Only the values of the entries say which records they name, so this scans all of them."""
+        """Plain reads find the keys that may be wrong, and transactions decide about those.
+
+        Only the values of the entries say which records they name, so this scans all of them.
+        """
         records = overlap(span, self._keys.records)
         report, done = TableReport(), 0
-        stored = db.scan(records[0], end_of(db, *records), keys_only=True) if records else ()
-        for keys in batched(filter(self.owns, stored), STEP_KEYS, strict=False):
-            for problems in transact_in_parts(db, self._add_entries, [*keys]):
+        for rows in _pages(db, records) if records else ():
+            own = [row for row in rows if self.owns(row[0])]
+            for problems in _in_steps(db, self._add_entries, self._doubtful_records(db, own)):
                 report._add(problem for problem in problems if not problem.is_repaired)
-            report.records += len(keys)
-            on_progress(self, done := done + len(keys))
+            report.records += len(own)
+            on_progress(self, done := done + len(rows))
         if report.records and self.can_repair(span):
             self._forget_readings(db)
         start, stop = self._keys.records if records is None or not self.can_repair(span) else records
-        all_entries = db.scan(self._keys.entries[0], end_of(db, *self._keys.entries))
-        for rows in batched(all_entries, PAGE_KEYS, strict=False):
-            entries = [key for key, record_id in rows if start <= self.prefix + record_id < stop]
-            for keys in batched(entries, STEP_KEYS, strict=False):
-                transact_in_parts(db, lambda tx, some: check_entries(tx, self._table, some), [*keys])
+        for rows in _pages(db, self._keys.entries):
+            own = [row for row in rows if start <= self.prefix + row[1] < stop and self._keys.index_of(row[0])]
+            stale, short_lived = self._doubtful_entries(db, own)
+            _in_steps(db, lambda tx, keys: check_entries(tx, self._table, keys), stale)
+            _in_steps(db, self._add_entries, short_lived)
             on_progress(self, done := done + len(rows))
         if report.found:
             has_duplicates = any(problem.kind == "duplicate" for problem in report.problems)
@@ -101,6 +111,25 @@ class TableOwner(KeyOwner):
                 detail={"table": self.name, "key": report.problems[0].key},
                 hint=f"Change or delete those records. Then run `shardkv table verify {self.name} --repair`.",
             )
+
+    def _doubtful_records(self, db: RawStore, rows: list[_Row]) -> list[bytes]:
+        """Return the keys of the records that expire, are invalid, or lack an entry."""
+        indexes, size, limit = self._table.declared.maintained(), len(self.prefix), db._layers.key_bytes_max
+        checked = {key: check_record(self._table, indexes, key[size:], data, limit) for key, data, _ in rows}
+        holders = db.get_many([entry for entries, _ in checked.values() for entry in entries])
+        return [
+            key
+            for key, _, ttl_s in rows
+            if ttl_s < inf or checked[key][1] or any(holders[entry] != key[size:] for entry in checked[key][0])
+        ]
+
+    def _doubtful_entries(self, db: RawStore, rows: list[_Row]) -> tuple[list[bytes], list[bytes]]:
+        """Return the entries that match no record, and the records that may outlive one of theirs."""
+        indexes, size = self._table.declared.indexes, len(self.prefix)
+        stored = db.get_many(self._table.records_among({self.prefix + record_id for _, record_id, _ in rows}))
+        wanted = {key[size:]: self._keys.entries_if_any(indexes, key[size:], data) for key, data in stored.items()}
+        stale = [entry for entry, record_id, _ in rows if entry not in wanted.get(record_id, ())]
+        return stale, sorted({self.prefix + own for _, own, ttl_s in rows if ttl_s < inf and wanted.get(own)})
 
     def _add_entries(self, tx: RawTransaction, keys: list[bytes]) -> list[TableProblem]:
         definition = definition_in(tx, self._table)
@@ -113,3 +142,21 @@ class TableOwner(KeyOwner):
             replace_readings(db, self._table, copy, dict.fromkeys(marks))
         if known:
             delete_unused_notes(db, self._table)
+
+
+def _pages(db: RawStore, span: Span) -> Iterator[list[_Row]]:
+    """Yield the rows of a range, up to the last one that it has now."""
+    page: list[_Row] = []
+    size = 0
+    for row in db.scan(span[0], end_of(db, *span), with_ttl=True):
+        page.append(row)
+        size += len(row[1])
+        if len(page) == PAGE_KEYS or size > PAGE_BYTES:
+            yield page
+            page, size = [], 0
+    if page:
+        yield page
+
+
+def _in_steps[R](db: RawStore, step: Callable[[RawTransaction, list[bytes]], R], keys: list[bytes]) -> list[R]:
+    return [each for some in batched(keys, STEP_KEYS, strict=False) for each in transact_in_parts(db, step, [*some])]

@@ -223,11 +223,14 @@ def test_a_part_of_a_new_layer_is_repaired_or_named(shop, empty, monkeypatch, ho
 
 
 def test_undoing_one_tenant_repairs_the_indexes(shop):
+    shop.users.put(User("cy", 1, "cy1@example.org", "Rome"))
     assert shop("backup", "create", "backups") == 0
     shop.users.delete("ann", 1)
     shop.users.put(User("ann", 2, "ann1@example.org", "Oslo"))
     shop.users.put(User("ann", 3, "ann2@example.org", "Rome"))
     shop.users.put(User("bob", 1, "bob1@example.org", "Oslo"))
+    shop.users.put(User("cy", 1, "cy1@example.org", "Rome"), ttl=5000)
+    assert shop("backup", "restore", "backups", "--prefix", "users:cy#", "--yes") == 0, shop.said
     assert shop("backup", "restore", "backups", "--prefix", "users:ann#", "--yes") == 0, shop.said
     shop.check()
     assert [user.email[:4] for user in shop.users.index("city").scan("Bern")] == ["ann1", "ann2", "bob2"]

@@ -40,7 +40,8 @@ class _ImportBar(ByteProgress):
         if progress.note:
             self.print(escaped(progress.note))
         else:
-            rows = counted(progress.rows, "row") if progress.phase in ("importing", "reading") else ""
+            has_rows = progress.phase in ("importing", "reading") or (progress.phase == "checking" and progress.rows)
+            rows = counted(progress.rows, "row") if has_rows else ""
             self.show_bytes(progress.done, progress.total, label=progress.phase.capitalize(), note=rows)
 
 
@@ -57,7 +58,7 @@ class RowsBar(RowProgress):
             if self._bar is None:
                 super().__enter__()
             if progress.phase == "checking":
-                self.update(progress.done, "checking tables, queues and logs")
+                self.update(progress.done, f"checking, {counted(progress.rows, 'row')}")
             else:
                 self.show(progress.done, progress.rows)
 
