@@ -4,17 +4,19 @@ Invariant: the mark of such a cache stays. A queue is often empty, and a cache t
 """
 
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
+from typing import cast
 
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.cut import caches_of
 from shardkv.backup.results import Progress
-from shardkv.errors import ShardKVError, UnknownKeyspace, UnknownOperation, UnsupportedFormat
+from shardkv.errors import AuthError, ShardKVError, UnknownKeyspace, UnknownOperation, UnsupportedFormat
 from shardkv.key_owners import KINDS, search
+from shardkv.layers.blocking import RawStore
 from shardkv.layers.owners import ALL_KEYS, KeyOwner
 from shardkv.topology.view import Topology
 lazy from shardkv.client.blocking.client import Client
@@ -35,14 +37,30 @@ def mark_caches(cluster: Cluster, client: Clients, topology: Topology, keyspaces
         cluster.on_progress(Progress("preparing"))
         try:
             with client(name) as db, suppress(UnknownKeyspace):
-                if _has_owner(search(db._raw, ALL_KEYS)):
+                if _has_owner(_search(db)):
                     _mark(cluster, name)
                     marked.append(name)
-        except RETRIED as error:
+        except (*RETRIED, AuthError) as error:  # a router of 0.11.0 denies the search to the right `backup`
             if keyspaces is not None:
                 raise
             cluster.on_progress(Progress("preparing", warning=_doubt(name, error)))
     return marked
+
+
+class _OnlyScans:
+    """The reads of a search. The right `backup` allows scans of a cache, but no gets."""
+
+    def __init__(self, db: Client[bytes]) -> None:
+        self.scan = db.scan
+        self.scan_many = db.scan_many
+
+    def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        found = self.scan_many([(key, key + b"\0") for key in keys])
+        return {key: value for rows in found.values() for key, value in rows}
+
+
+def _search(db: Client[bytes], kinds: Iterable[type[KeyOwner]] = KINDS) -> Iterator[list[KeyOwner]]:
+    return search(cast(RawStore, _OnlyScans(db)), ALL_KEYS, kinds)
 
 
 def _unmarked(topology: Topology, keyspaces: Collection[str] | None) -> list[str]:
@@ -94,7 +112,7 @@ class CacheSearch:
     def step(self) -> None:
         """Start the next part, unless one is running. Wait a moment for the first, which usually is all."""
         if (job := self._job) is None:
-            self._job = BackgroundCall(partial(self._search, FIRST_WAIT_S))
+            self._job = BackgroundCall(partial(self._continue, FIRST_WAIT_S))
             self._job.wait(FIRST_WAIT_S)
         elif job.is_done:
             try:
@@ -105,13 +123,13 @@ class CacheSearch:
                 if not self._has_warned:
                     self._cluster.on_progress(Progress("following", warning=_doubt(self._name, error)))
                 self._has_warned = True
-            self._job = BackgroundCall(partial(self._search, self._step_s))
+            self._job = BackgroundCall(partial(self._continue, self._step_s))
 
-    def _search(self, allowed_s: float) -> None:
+    def _continue(self, allowed_s: float) -> None:
         if self._db is None:
             self._db = self._client(self._name)
-        found = self._pages is not None and _has_owner(search(self._db._raw, ALL_KEYS, _LISTED_KINDS))
-        self._pages = self._pages or search(self._db._raw, ALL_KEYS)
+        found = self._pages is not None and _has_owner(_search(self._db, _LISTED_KINDS))
+        self._pages = self._pages or _search(self._db)
         found = found or _has_owner(self._pages, until=time.monotonic() + allowed_s)
         if found is not None:
             self._pages = None

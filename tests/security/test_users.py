@@ -5,12 +5,13 @@ import json
 import random
 import signal
 import time
+from dataclasses import make_dataclass
 from urllib.parse import quote
 
 import msgspec
 import pytest
 
-from shardkv import Admin, AsyncClient, Client, WriteBatch
+from shardkv import Admin, AsyncClient, Client, Table, WriteBatch
 from shardkv.admin import Grant
 from shardkv.client.core.target import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
@@ -232,6 +233,16 @@ def test_a_backup_user_saves_users_and_an_admin_restores_them(world, tmp_path):
         admin.restore_backup(tmp_path / "backups", keyspace="other", as_name="copy", users=True)
     with Client(world.addresses, keyspace="copy", **login) as db:
         assert db.get("absent") is None
+
+
+def test_a_backup_user_finds_the_table_in_a_cache(world, tmp_path):
+    with Admin(world.addresses, **(login := world.new_user("admin"))) as admin:
+        admin.create_keyspace("pages", shards=1, max_bytes="1M", cache=True)
+        with Client(world.addresses, keyspace="pages", **login) as db:
+            db.table(Table("visits", make_dataclass("Visit", [("id", int)]), key="id")).migrate()
+        with Admin(world.addresses, **world.new_user("backup")) as saver:
+            assert saver.create_backup(tmp_path, keyspaces=["pages"]).keyspaces == ["pages"]
+        admin.drop_keyspace("pages")
 
 
 def test_urls_keep_any_password_and_errors_never_show_it():

@@ -17,7 +17,7 @@ from shardkv.wire.transactions import Range
 
 VERB_RIGHTS = {
     **dict.fromkeys(READING_VERBS, "monitor"),
-    **dict.fromkeys(("backup_view", "backup_done", "follow_done"), "backup"),
+    **dict.fromkeys(("backup_view", "backup_done", "follow_done", "mark_cache"), "backup"),
     "follow_ended": "admin",
     **dict.fromkeys(("standby_summary", "supersede", "note_location", "note_rival"), "backup"),
     **dict.fromkeys(("set_role", "confirm_role", "note_stopped_source", "copy_user"), "admin"),
