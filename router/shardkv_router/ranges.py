@@ -281,7 +281,9 @@ class _Deletion:
         number, again = request.number << ATTEMPT_BITS | self.lost, request.again or self.lost > 0
         limit = None if start == stop else self.remaining  # a node refuses a limit of 0
         may_drop = request.may_drop and asyncio.get_running_loop().time() < self.drops_until
-        return DeleteRange(start, stop, limit, self._session, number, again, may_drop=may_drop)
+        return DeleteRange(
+            start, stop, limit, self._session, number, again, may_drop=may_drop, is_paced=request.is_paced
+        )
 
     def _retry(self, start: bytes, stop: bytes | None) -> DeleteRange:
         """Return a step that supersedes all earlier ones."""

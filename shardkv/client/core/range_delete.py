@@ -54,6 +54,7 @@ class DeleteRangeCall(ClientCall):
         self._message = DeleteRange(
             self._start, self._stop, limit, self._id, self._requests, self._outcome_unknown, self._place, self.may_drop
         )
+        self._message.is_paced = limit is not None and self._remaining is None
         return super().request()
 
     def on_result(self, result: DeleteRangeReply) -> None:

@@ -31,17 +31,26 @@ def each_key(delete):
     return lambda name: [delete(key) for key in keys_of(name)]
 
 
+def delete_range(address, option, value, name):
+    words = "delete-range", "--prefix", f"{name}:", option, value, "--yes", "--router", address, "--keyspace", "1"
+    assert main([*words]) == 0
+
+
+def ways_to_limit(db, address):
+    """By name: a function that deletes the `keys_of` that name, with a limit above the number that it finds."""
+    return {
+        "limit": lambda name: db.delete_range(prefix=f"{name}:", limit=11),
+        "tx-limit": lambda name: db.transact(lambda tx: tx.delete_range(prefix=f"{name}:", limit=11)),
+        "command-limit": partial(delete_range, address, "--limit", "11"),
+    }
+
+
 def ways_to_delete(db, redis, address):
     """By name: a function that deletes the `keys_of` that name."""
 
     def beside_a_write(tx, name):
         tx.put("elsewhere", "1")
         tx.delete_range(prefix=f"{name}:")
-
-    def up_to_a_limit(name):
-        db.put_many(dict.fromkeys([f"{name}:98", f"{name}:99"], "later"))
-        limit = db.count(prefix=f"{name}:") - 1
-        assert db.transact(lambda tx: tx.delete_range(prefix=f"{name}:", limit=limit)) == limit
 
     def in_a_block(name):
         with db.transaction() as tx:
@@ -56,7 +65,8 @@ def ways_to_delete(db, redis, address):
         "tx-pop": each_key(lambda key: db.transact(lambda tx: tx.pop(key))),
         "tx-range": lambda name: db.transact(lambda tx: tx.delete_range(prefix=f"{name}:")),
         "tx-beside": partial(db.transact, beside_a_write),
-        "tx-limit": up_to_a_limit,
+        "range": lambda name: db.delete_range(prefix=f"{name}:"),
+        "rate": partial(delete_range, address, "--rate", "20"),
         "tx-block": in_a_block,
         "del": each_key(lambda key: redis("DEL", key)),
         "del-many": lambda name: redis("DEL", *keys_of(name)),
@@ -95,13 +105,15 @@ def test_no_way_to_delete_is_undone(tmp_path):
         with world.client(keyspace="1", timeout=60) as db:
             redis("SELECT", "1")
             deleting, keeping = ways_to_delete(db, redis, world.addresses[0]), ways_to_keep(db)
-            db.put_many({key: "saved" for name in deleting | keeping for key in keys_of(name)})
+            limited = ways_to_limit(db, world.addresses[0])
+            db.put_many({key: "saved" for name in deleting | keeping | limited for key in keys_of(name)})
             emptied = db.table(Table("emptied", Record, key="id"))
             emptied.put_many(map(Record, range(12)))
             world.admin.create_backup(tmp_path / "backups")
             lose(world, tmp_path, "node-2")
 
-            for name, run in (deleting | keeping).items():
+            lost = {name: [key for key in keys_of(name) if not db.exists(key)] for name in limited}
+            for name, run in (deleting | keeping | limited).items():
                 assert 0 < db.count(prefix=f"{name}:") < 12
                 run(name)
             for number in range(12):
@@ -112,6 +124,7 @@ def test_no_way_to_delete_is_undone(tmp_path):
             counts = {name: sum(map(db.exists, keys_of(name))) for name in deleting | keeping}
             counts |= {"emptied": emptied.count()}
             assert {name: count for name, count in counts.items() if count} == dict.fromkeys(keeping, 12)
+            assert {name: [*filter(db.exists, keys_of(name))] for name in limited} == lost
 
 
 @pytest.mark.long
@@ -169,7 +182,7 @@ def test_a_delete_in_one_hash_shard_hides_exactly_its_keys_after_a_merge(tmp_pat
                 drop_only_from(world, left, right)
         admin.wait_job(admin.merge_shards(*(shard.id for shard in admin.shards("shop"))).id)
         admin.restore_backup(tmp_path / "backups", lost=True, keyspace="shop")
-        assert [*contents(world, "shop")] == in_right
+        assert [*contents(world, "shop")] == (keys if how == "delete with a limit" else in_right)
 
 
 HEADS = [b"k:!%d" % number for number in range(20)]

@@ -1,6 +1,6 @@
 """Which saved keys the deletes of ranges since a loss hide (F8). Pure.
 
-Invariant: a delete hides keys only in the tokens of the shard that carried it out. With a limit, or after an error, it
+Invariant: a delete hides keys only in the tokens of the shard that carried it out. After an error, it
 may never have reached a neighbor with which that shard has merged since.
 """
 
