@@ -70,6 +70,23 @@ def test_a_tenant_reads_its_part_of_an_index(world):
         writer.delete_range(prefix="tagged:")
 
 
+@pytest.mark.long
+def test_each_refusal_of_a_tenant_that_writes_names_a_key_with_the_missing_prefix(world):
+    table = Table("rented", Order, key=KEY, indexes={"own": ("customer", "state")}, tag=True)
+    logins = world.new_user("write", prefix="rented:"), world.new_user("write", prefix="rented:{ann#}")
+    with world.admin() as admin, Client(world.addresses, **logins[0]) as writer:
+        writer.table(table).put(Order("bob", 1))
+        for right, prefix in ("read", "rented:!definition"), ("write", "rented:!own:{ann#}"):
+            with Client(world.addresses, **logins[1]) as tenant, pytest.raises(AuthError) as raised:
+                tenant.table(table).put(Order("ann", 1))
+            assert f"but not the key '{prefix}" in raised.value.message
+            admin.grant(logins[1]["user"], right, prefix=prefix)
+        with Client(world.addresses, **logins[1]) as tenant:
+            tenant.table(table).put(Order("ann", 1))
+        assert writer.table(table).index("own").page("ann").items == [Order("ann", 1)]
+        writer.delete_range(prefix="rented:")
+
+
 @pytest.mark.parametrize("follow", [Follow(b"hidden:"), Follow(b""), Follow(b"shown:", [b"hidden:guard"])])
 def test_a_scan_follows_its_values_only_within_the_grants(world, follow):
     login = world.new_user("read", prefix="shown:")

@@ -255,11 +255,13 @@ def _redis_deletes_on_a_full_disk(replicas):
         for disk in disks:
             disk.room = 4 << 20
         run(1.5)
-        refusal = _redis(b"MULTI", b"DEL " + a, b"SET " + b + b" 2", b"EXEC")[-1]
-        expect(refusal.startswith(b"-") and b"only deletes" in refusal, f"A full disk answers a commit with {refusal}.")
+        for second in b"SET %s 2" % b, b"UNLINK " + b:
+            refusal = _redis(b"MULTI", b"DEL " + a, second, b"EXEC")[-1]
+            is_refused = refusal.startswith(b"-") and b"only deletes" in refusal and b"transaction=False" in refusal
+            expect(is_refused, f"A full disk answers a commit with {refusal}.")
         s.expect_values(dict.fromkeys(rows, b"1"))
-        replies = _redis(b"DEL %s %s none" % keys, b"MULTI", b"DEL %s2" % a, b"UNLINK %s2" % b, b"EXEC")
-        expect([replies[0], *replies[-3:]] == [b":2", b"*2", b":1", b":1"], f"A full disk refuses DEL: {replies}.")
+        replies = _redis(b"DEL %s %s none" % keys, b"DEL %s2" % a, b"UNLINK %s2" % b)
+        expect(replies == [b":2", b":1", b":1"], f"A full disk refuses DEL: {replies}.")
         s.expect_values(dict.fromkeys(rows), "A deleted key remains")
         for disk in disks:
             disk.room = None
