@@ -126,8 +126,8 @@ def test_without_redis_atomic_only_each_shard_has_a_limit(tmp_path):
     config = f"{SMALL}redis_atomic = false\n"
     with cluster_world(tmp_path, "--nodes", "1", config=config) as world, connect(world, 1) as server:
         spread, tagged = [*map(str, range(4 * KEYS_MAX))], [f"{{one}}{number}" for number in range(KEYS_MAX + 1)]
-        by_multi(server, spread, "first")
         by_multi(server, tagged[:-1], "first")
+        by_multi(server, spread, "first")
         with pytest.raises(exceptions.ResponseError, match="transaction=False"):
             by_multi(server, spread + tagged, "second")
         assert server.mget(spread + tagged) == [b"first"] * 5 * KEYS_MAX + [None]

@@ -218,12 +218,12 @@ def test_a_command_may_repeat_its_options(redis):
 
 
 @pytest.mark.long
-def test_msetnx_is_limited_only_in_the_keys_that_it_writes(redis):
+def test_msetnx_is_limited_in_its_distinct_keys(redis):
     pairs = [word for number in range(100_001) for word in (b"{t}%d" % number, b"v")]
     assert "limit is 100000" in redis("MSETNX", *pairs)
     assert "wrong number" in redis("MSETNX", *pairs, "odd")
     assert redis("MSETNX", *pairs[-2:] * 100_001, pairs[-2], "last") == 1
-    assert redis("MSETNX", *pairs) == 0
+    assert redis("MSETNX", *pairs[-30_000:]) == 0
     assert [redis("DBSIZE"), redis("GET", pairs[-2])] == [1, b"last"]
 
 
