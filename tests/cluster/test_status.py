@@ -89,7 +89,7 @@ def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
 def test_without_any_metadata_process_a_router_says_what_it_sees_and_what_it_does_not(world: Hosts) -> None:
     wait_well(world)
     world.kill(*world.metas)
-    wait_advice(world, "No metadata process answers router-1", "see that etcd serves")
+    wait_advice(world, "No metadata process answers.", "With etcd, they wait until it serves")
     found = seen(world)[1]
     assert found["seen_by"] == "router-1"
     assert "other routers" in found["unseen"]

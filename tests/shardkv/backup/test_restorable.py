@@ -16,8 +16,6 @@ from shardkv.backup.location.ends import EndsWriter, SeriesEnd, read_ends
 from shardkv.backup.location.repository import open_objects
 from shardkv.backup.restoring.restore import _RestoreRun
 from shardkv.cli.admin.backup import backup
-from shardkv.cli.admin.backup_status import backup_lines
-from shardkv.cli.admin_options import plain
 from shardkv.cli.main import main
 from shardkv.topology.starts import KnownStarts, starts_to_store
 from tests.shardkv.backup.world import GOLDEN, contents, fill, flip, states
@@ -70,7 +68,7 @@ def test_a_damaged_backup_is_created_again_and_reported_until_one_is_good(world,
         world.admin.create_backup(tmp_path)
         assert run(*repair).return_value == 1
     status = world.admin.status()
-    assert status.last_backup.is_damaged and "failed its verification" in backup_lines(plain(status), 0)[0]
+    assert status.last_backup.is_damaged and "backup_damaged" in [each.code for each in status.findings]
     assert run(*repair).return_value == 0
     assert not world.admin.status().last_backup.is_damaged and states(tmp_path) == ["complete"] * 3
     assert run(*repair).return_value == 0 and len(states(tmp_path)) == 3
