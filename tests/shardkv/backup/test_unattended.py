@@ -213,7 +213,7 @@ def test_a_new_location_is_announced_and_quiet_prints_only_warnings(world, tmp_p
     for words in (["create"], ["verify"], ["prune", "--keep", "1"], ["restore", "--replace", "--yes"]):
         assert run(*words, "quiet", "--quiet") == ("", "")
     assert "not mounted" in run("create", "nas/daily", "--quiet").err
-    assert "data directory" in json.loads(run("create", f"{world.directory}/node-1/b", "--json").out)["warnings"][0]
+    assert "not mounted" in json.loads(run("create", "other/daily", "--json").out)["warnings"][0]
 
 
 @pytest.mark.parametrize("text", ["ada@nas:backups", "remote:bucket", "s3:bucket", "\\\\nas\\share", "[::1]:x"])
