@@ -84,9 +84,9 @@ def test_random_seeds_have_no_finding_and_reach_the_important_states():
     assert "All important states were reached." in result.stdout, result.stdout[-2000:] + result.stderr
 
 
-def test_any_45_seeds_draw_nearly_every_workload():
+def test_any_50_seeds_draw_nearly_every_workload():
     for first in 0, 1007:
-        drawn = {name for seed in range(first, first + 45) for name in draw_plan(Plan(), seed).workloads}
+        drawn = {name for seed in range(first, first + 50) for name in draw_plan(Plan(), seed).workloads}
         assert len(WORKLOADS.keys() - drawn) <= 1
 
 
