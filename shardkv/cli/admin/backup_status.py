@@ -10,7 +10,7 @@ def backup_lines(cluster: dict[str, Any], now_s: float) -> list[str]:
     lines = []
     if backup := cluster.get("last_backup"):
         lines.append(f"Last backup: {backup['id']}, {time_text(now_s - backup['taken_ms'] / 1000)} ago.")
-    is_stalled = any(each["code"] in ("follow_stalled", "follow_stopped") for each in cluster["findings"])
+    is_stalled = any(each["code"] in ("follow_stalled", "follow_stopped") for each in cluster.get("findings", ()))
     if (followed := cluster.get("followed")) and not is_stalled:
         age_s = now_s - (followed.get("others_ms") or followed["taken_ms"]) / 1000
         lines.append(f"`backup follow` is running; its last report was {time_text(age_s)} ago.")
