@@ -2,6 +2,7 @@
 
 import os
 import re
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -50,6 +51,8 @@ DECODER_COLUMN_BYTES, DECODER_COLUMNS_MAX = 4 * MIB, 1024
 """It holds a page or a batch of every column that it reads, and usual ones take up to this much."""
 INDEXES_BYTES = 4 * MIB
 """Page indexes and Bloom filters, which lie between the data and the footer, rarely take more."""
+SEAMS = {"Parquet": b"\0PAR1PAR1", "Arrow": b"ARROW1ARROW1"}
+"""The end of one file, and the start of the next."""
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError, MemoryError)
 _UNSUPPORTED = re.compile(r"(?i)not (yet )?(supported|implemented)|unsupported|unrecognized type|precision out of")
@@ -74,9 +77,7 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         total = sum(group.num_rows for group in groups)
         if total != parquet.metadata.num_rows:
             raise OSError("its counts of rows differ")
-        if _is_joined(stream, file.size, parquet.metadata):
-            problem = f"{file.name} consists of several Parquet files, and only the footer of the last can be read."
-            raise InvalidArgument(problem, hint="Import the original files, or their folder.")
+        _refuse_joined(file, stream, "Parquet", _parquet_gap(file.size, parquet.metadata))
     if file.lacks_manifest and is_exported(schema):
         raise InvalidArgument(
             f"{file.name} is part of an export, but its folder has no {MANIFEST}, so it may be incomplete.",
@@ -113,17 +114,21 @@ def _description_in(
     return found if has_digest(stream, found, shape_of(schema.names, metadata.num_rows)) else None
 
 
-def _is_joined(stream: BinaryIO, size: int, metadata: pq.FileMetaData) -> bool:
-    """A footer counts from the start of its own file. Files before that look like a gap in front of it."""
-    if not metadata.num_row_groups or not metadata.num_columns:
-        return False
-    last = metadata.row_group(metadata.num_row_groups - 1).column(metadata.num_columns - 1)
-    data_end = (last.dictionary_page_offset or last.data_page_offset) + last.total_compressed_size
-    gap = size - len(b"sizePAR1") - metadata.serialized_size - data_end
-    if not 0 < gap < size:
-        return False
-    start = stream.seek(max(0, gap - INDEXES_BYTES))
-    return b"\0PAR1PAR1" in stream.read(gap + len(b"PAR1") - start)
+def _refuse_joined(file: InputFile, stream: BinaryIO, form: str, gap: int) -> None:
+    """A footer counts from the start of its own file. Files before that look like a `gap` between it and its data."""
+    if 0 < gap < file.size:
+        start = stream.seek(max(0, gap - INDEXES_BYTES))
+        if SEAMS[form] in stream.read(gap + len(SEAMS[form]) - start):
+            problem = f"{file.name} consists of several {form} files, and only the footer of the last can be read."
+            raise InvalidArgument(problem, hint="Import the original files, or their folder.")
+
+
+def _parquet_gap(size: int, metadata: pq.FileMetaData) -> int:
+    data_end = len(b"PAR1")
+    if metadata.num_row_groups and metadata.num_columns:
+        last = metadata.row_group(metadata.num_row_groups - 1).column(metadata.num_columns - 1)
+        data_end = (last.dictionary_page_offset or last.data_page_offset) + last.total_compressed_size
+    return int(size - len(b"sizePAR1") - metadata.serialized_size - data_end)
 
 
 def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch], rules: RowRules) -> None:
@@ -279,11 +284,34 @@ def arrow_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[Inpu
     part = ArrowPart(file)
     with _reading(lambda: file.name, part.format):
         schema, _ = _arrow_schema_and_index(file, stream, rules)
+        _refuse_joined(file, stream, part.format, _arrow_gap(stream, file.size))
         rows = ArrowRows(part, schema, rules, file.columns)
         refuse_raw_types(file.name, schema, rows.needed)
         if names := rows.binary_names(schema):
             _sample_binary(part, names, _read_columns(names, file, stream, rules), rules)
     return [part]
+
+
+def _arrow_gap(stream: BinaryIO, size: int) -> int:
+    """pyarrow has checked the footer, but does not show where its batches are. So this reads that FlatBuffer."""
+    stream.seek(0)
+    if stream.read(len(b"ARROW1")) != b"ARROW1":
+        return 0
+    end = stream.seek(size - len(b"sizeARROW1"))
+    start = stream.seek(end - int.from_bytes(stream.read(4), "little"))
+    footer, data_end = stream.read(end - start), len(b"ARROW1\0\0")
+
+    def number(at: int, width: int = 4) -> int:
+        return int.from_bytes(footer[at : at + width], "little", signed=width > 2)
+
+    table = number(0)
+    fields = table - number(table)
+    for slot in 8, 10:  # the blocks of the dictionaries, and those of the batches
+        if slot < number(fields, 2) and (offset := number(fields + slot, 2)):
+            vector = table + offset + number(table + offset)
+            blocks = struct.iter_unpack("<qi4xq", footer[vector + 4 :][: 24 * number(vector)])
+            data_end = max([data_end, *map(sum, blocks)])
+    return start - data_end
 
 
 def _read_columns(names: list[str], file: InputFile, stream: BinaryIO, rules: RowRules) -> Iterator[pa.RecordBatch]:

@@ -128,6 +128,20 @@ def test_joined_parquet_files_are_not_taken_for_one_of_them(tmp_path, has_index)
         values_of(write(tmp_path / "both", b"".join(map(Path.read_bytes, files))))
 
 
+@pytest.mark.parametrize("last", [[2], []], ids=["rows", "empty"])
+@pytest.mark.parametrize("writer", [pq.ParquetWriter, pa.ipc.new_file], ids=["Parquet", "Arrow"])
+def test_joined_files_are_refused_even_if_the_last_is_empty(tmp_path, writer, last):
+    files = []
+    for ids in [1], last:
+        with writer(sink := io.BytesIO(), pa.schema({"id": pa.int64()})) as file:
+            for id in ids:
+                file.write(pa.table({"id": [id]}))
+        files.append(sink.getvalue())
+        assert values_of(write(tmp_path / "one", files[-1])) == [{"id": id} for id in ids]
+    with pytest.raises(InvalidArgument, match=r"several \w+ files"):
+        values_of(write(tmp_path / "both", b"".join(files)))
+
+
 def stream_of(columns):
     table, sink = pa.table(columns), io.BytesIO()
     with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as writer:
