@@ -19,7 +19,7 @@ from shardkv.importing.rows import folded
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 TITLE_LINES_MAX = 50
 SAMPLE_ROWS = 20
-"""The rows that can decide between two delimiters."""
+"""The rows that can decide between two delimiters, or show that a file is sorted."""
 SEP = re.compile(r'"?sep=(.)"?[,;\s]*', re.IGNORECASE)
 COMMENT = re.compile(r"#+(\s|$)")
 """A row may start with # too, as in #ff0000."""
@@ -67,7 +67,7 @@ def find_header(
                 widest, width = HeaderPlace(index, choice, complete=False), len(filled)
             if not filled or not _has_columns(header, needed):
                 continue
-            below = split(sample[index:], choice, 2)[1:]
+            below = split(sample[index:], choice, SAMPLE_ROWS)[1:]
             row = _first_row(split(sample[indexes.start : index], choice, index), header, below)
             if row is not None:
                 doubted = doubted or HeaderPlace(indexes.start + row, choice, complete=False, doubted_line=index + 1)
@@ -114,15 +114,18 @@ def _first_row(above: list[list[str]], header: list[str], below: list[list[str]]
     """Return the position of the first of the lines `above` a header that may be a row, and so is no title.
 
     A row has the header's number of cells. A title that has it too is a comment, a caption, or above an empty line.
+    A row with empty cells looks like a caption, so a file that is sorted with its header has none.
     """
     width = max(at for at, name in enumerate(header, 1) if name.strip())
     rows = {at: cells for at, cells in enumerate(above) if len(cells) >= width and not _filled(cells[len(header) :])}
     rows = {at: cells for at, cells in rows.items() if _filled(cells) and not COMMENT.match(cells[0])}
     is_apart = bool(above) and not _filled(above[-1])
+    starts = [cell.casefold() for cells in (*above, header, *below) for cell in cells[:1]]
+    is_sorted = bool(below) and starts == sorted(starts)
     for at, cells in rows.items():
         if is_apart and (len(rows) == 1 or len(_filled(cells)) < len(_filled(header))):
             continue
-        if not _is_caption(cells) or _shape(cells) in map(_shape, below):
+        if is_sorted or not _is_caption(cells) or _shape(cells) in map(_shape, below[:1]):
             return at
     return None
 
