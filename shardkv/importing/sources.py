@@ -262,7 +262,7 @@ def _parts_unless_document(rules: RowRules, file: InputFile) -> list[InputPart] 
 def _text_part(file: InputFile, rules: RowRules, *, is_alone: bool = False) -> TextPart:
     part = TextPart(file, is_alone=is_alone)
     if rules.table is not None:
-        part.find_description()
+        part.find_description(allow_partial=rules.options.allow_partial)
     return part
 
 

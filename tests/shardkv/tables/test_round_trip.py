@@ -281,6 +281,17 @@ def test_a_description_applies_only_to_its_file(db, products, command):
     assert "is damaged" in refused(command("table", "import", "products", "a.csv"))
 
 
+def test_an_export_that_is_cut_off_inside_a_row_is_refused(products, command):
+    products.update(3, stock=1000)
+    succeeded(command("table", "export", "products", "a.csv"))
+    Path("a.csv").write_bytes(b"id,stock\r\n3,10")
+    assert "--allow-partial" in refused(command("table", "import", "products", "a.csv"))
+    assert products.get(3).stock == 1000
+    succeeded(command("table", "import", "products", "a.csv", "--allow-partial"))
+    Path("a.csv").write_bytes(b"id,stock\r\n3,11\r\n")
+    succeeded(command("table", "import", "products", "a.csv"))
+
+
 def test_the_footer_of_rewritten_parquet_does_not_apply(db, products, command):
     succeeded(command("table", "export", "products", "a.parquet"))
     rows = pq.read_table("a.parquet")
