@@ -11,10 +11,10 @@ from math import inf
 from typing import cast
 
 from shardkv.backup.background import BackgroundCall
-from shardkv.backup.cluster import RETRIED, Cluster
+from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import caches_of
 from shardkv.backup.results import Progress
-from shardkv.errors import AuthError, ShardKVError, UnknownKeyspace, UnknownOperation, UnsupportedFormat
+from shardkv.errors import ShardKVError, UnknownKeyspace, UnknownOperation, UnsupportedFormat
 from shardkv.key_owners import KINDS, search
 from shardkv.layers.blocking import RawStore
 from shardkv.layers.owners import ALL_KEYS, KeyOwner
@@ -30,8 +30,17 @@ _LISTED_KINDS = tuple(kind for kind in KINDS if kind.SPACE != ALL_KEYS)
 """Those that one request finds."""
 
 
-def mark_caches(cluster: Cluster, client: Clients, topology: Topology, keyspaces: Collection[str] | None) -> list[str]:
-    """Search the caches among these keyspaces that are left out so far. Mark and return those that have an owner."""
+def mark_caches(
+    cluster: Cluster,
+    client: Clients,
+    topology: Topology,
+    keyspaces: Collection[str] | None,
+    failures: list[ShardKVError] | None = None,
+) -> list[str]:
+    """Search the caches among these keyspaces that are left out so far. Mark and return those that have an owner.
+
+    `failures`: gets the error of each cache that it cannot search or mark. Without it, the first one is raised.
+    """
     marked = []
     for name in _unmarked(topology, keyspaces):
         cluster.on_progress(Progress("preparing"))
@@ -40,10 +49,11 @@ def mark_caches(cluster: Cluster, client: Clients, topology: Topology, keyspaces
                 if _has_owner(_search(db)):
                     _mark(cluster, name)
                     marked.append(name)
-        except (*RETRIED, AuthError) as error:  # a router of 0.11.0 denies the search to the right `backup`
-            if keyspaces is not None:
+        except ShardKVError as error:  # 0.11.0 also has no mark, and denies the search to the right `backup`
+            error.message = f"The cache {name} may have a table, queue or log that no backup has. {error.message}"
+            if failures is None:
                 raise
-            cluster.on_progress(Progress("preparing", warning=_doubt(name, error)))
+            failures.append(error)
     return marked
 
 
@@ -87,7 +97,7 @@ def _mark(cluster: Cluster, name: str) -> None:
         cluster.change("mark_cache", keyspace=name, has_owners=True)
     except UnknownOperation as error:
         raise UnknownOperation(
-            f"The cache {name} has a table, queue or log, but the cluster's release cannot back up a cache.",
+            "The cluster's release cannot back up a cache.",
             hint="Finish the upgrade of the cluster, or choose the other keyspaces with --keyspace.",
         ) from error
 

@@ -84,7 +84,8 @@ def create(
 ) -> Backup:
     """`keyspaces`: None for all. `for_series`: the id that `follow` wants. If that is taken, it gets a higher one.
 
-    `client`: to search the caches with. `follow` does that itself.
+    `client`: to search the caches with. `follow` does that itself. If that fails, it saves the other keyspaces before
+    it raises the error.
     """
     warnings: list[str] = []
     on_progress = cluster.on_progress
@@ -97,7 +98,8 @@ def create(
     objects = open_objects(location, report)
     topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
     check_if_new(location, objects)
-    if client is not None and mark_caches(cluster, client, topology, keyspaces):
+    failures: list[ShardKVError] = []
+    if client is not None and mark_caches(cluster, client, topology, keyspaces, None if keyspaces else failures):
         topology = cluster.topology()
     check_chosen(topology, keyspaces)
     concerns = concerns_about(location)  # before the lock creates the directory
@@ -118,6 +120,9 @@ def create(
     if not manifest.omitted:  # else it would hide how old the backups of the others are
         with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
             cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
+    for error in failures:
+        error.message = f"Backup {manifest.id} has the other keyspaces. {error.message}"
+        raise error
     return msgspec.structs.replace(describe(manifest, []), warnings=warnings)
 
 

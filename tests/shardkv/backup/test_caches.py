@@ -5,7 +5,8 @@ from dataclasses import dataclass
 import pytest
 
 from shardkv import InvalidArgument, Table, key_owners
-from shardkv.backup import list_periods
+from shardkv.backup import caches, list_backups, list_periods
+from shardkv.errors import ShardUnavailable, UnknownOperation
 from tests.shardkv.backup.world import cluster, contents, lose
 from tests.worlds.following import following, restored
 from tests.worlds.waiting import until
@@ -39,6 +40,22 @@ def test_only_caches_with_a_layer_are_backed_up(world, tmp_path):
 
     [advice] = world.admin.restore_backup(tmp_path, keyspace="table", as_name="copy").remedies
     assert contents(world, "copy") == contents(world, "table") and "--max-size 1048576 --cache" in advice.text
+
+
+@pytest.mark.parametrize(("step", "error"), [("_search", ShardUnavailable), ("_mark", UnknownOperation)])
+def test_a_cache_in_doubt_fails_the_backup_after_the_others_are_saved(world, tmp_path, monkeypatch, step, error):
+    """The cache is unavailable, or the metadata process is that of 0.11.0."""
+
+    def fail(*arguments):
+        raise error("It does not work now.")
+
+    world.admin.create_keyspace("cache", shards=1, max_bytes="1M", cache=True)
+    with world.client(keyspace="cache", timeout=60) as db:
+        ADD["queue"](db)
+    monkeypatch.setattr(caches, step, fail)
+    with pytest.raises(error, match=r"has the other keyspaces.*cache cache"):
+        world.admin.create_backup(tmp_path)
+    assert [(each.state, each.keyspaces) for each in list_backups(tmp_path)] == [("complete", ["default"])]
 
 
 @pytest.mark.long
