@@ -5,7 +5,6 @@ Invariant: a stored record is read, merged with its row, and written in one tran
 
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from math import inf
 from typing import Any
 
@@ -19,7 +18,6 @@ from shardkv.errors import (
     ShardKVError,
     TransactionConflict,
     UniqueViolation,
-    UnsupportedFormat,
     ValueTooLarge,
 )
 from shardkv.importing import storing
@@ -31,10 +29,10 @@ from shardkv.importing.records import LOAD_RECORDS, RecordRules, TableBatch, kno
 from shardkv.importing.tasks import Note
 from shardkv.layers.blocking import RawTransaction
 from shardkv.tables.blocking.writes import RecordPut, put_records
-from shardkv.tables.definition import MigrationProgress, TableKeys, parse_migration
+from shardkv.tables.definition import MigrationProgress
+from shardkv.tables.ownership import named_migrations
 from shardkv.tables.table import schema_of
 lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.blocking.snapshot import Snapshot
 
 IGNORE_MIGRATIONS = "To import the records as they are, pass --ignore-migrations."
 
@@ -126,18 +124,6 @@ class RecordLoader:
         return msgspec.json.encode(fields)
 
 
-def named_migrations(db: Client[bytes] | Snapshot[bytes], name: str) -> dict[str, bool]:
-    """Return the named migrations of a table, each with whether it is finished."""
-    keys = TableKeys(name)
-    rows = dict(db.scan(prefix=keys.migration("")))
-    finished = dict.fromkeys(keys.named_migrations([*rows]), False)
-    for migration in finished:
-        key = keys.migration(migration)
-        with suppress(UnsupportedFormat):  # `migrate` reports it
-            finished[migration] = parse_migration(rows[key], key).finished
-    return finished
-
-
 def adopt_migrations(db: Client[bytes], rules: RecordRules, parts: Iterable[InputPart], note: Note) -> None:
     """Give an empty table the finished migrations of the exports among the parts.
 
@@ -149,7 +135,7 @@ def adopt_migrations(db: Client[bytes], rules: RecordRules, parts: Iterable[Inpu
             f"The exports {' and '.join([*exports.values()][:2])} have passed different migrations.",
             hint=f"Import the older one first, and migrate the table. {IGNORE_MIGRATIONS}",
         )
-    own = named_migrations(db, rules.name)
+    own = named_migrations(db.scan, rules.name)
     finished = {name for name, is_finished in own.items() if is_finished}
     passed, file = next(iter(exports.items()), (frozenset(finished), ""))
     if unfinished := sorted(own.keys() - finished - passed):

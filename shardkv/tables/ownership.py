@@ -4,18 +4,19 @@ Invariant: a table owns keys only while its definition exists.
 """
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from itertools import batched
 from math import inf
 from typing import Self
 
-from shardkv.errors import InvalidRecord, UniqueViolation
+from shardkv.errors import InvalidRecord, UniqueViolation, UnsupportedFormat
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.owners import ALL_KEYS, KeyOwner, OnRepairing, listed
 from shardkv.limits import MIB
 from shardkv.tables.checks import check_record
-from shardkv.tables.definition import TableDefinition, TableKeys, parse_definition
+from shardkv.tables.definition import TableDefinition, TableKeys, parse_definition, parse_migration
 from shardkv.tables.reports import TableProblem, TableReport
 from shardkv.tables.schema import NAME, TableSchema
 from shardkv.wire.spans import Span, contains, overlap
@@ -142,6 +143,18 @@ class TableOwner(KeyOwner):
             replace_readings(db, self._table, copy, dict.fromkeys(marks))
         if known:
             delete_unused_notes(db, self._table)
+
+
+def named_migrations(scan: Callable[..., Iterable[tuple[bytes, bytes]]], name: str) -> dict[str, bool]:
+    """Return the named migrations of a table, each with whether it is finished."""
+    keys = TableKeys(name)
+    rows = dict(scan(prefix=keys.migration("")))
+    finished = dict.fromkeys(keys.named_migrations([*rows]), False)
+    for migration in finished:
+        key = keys.migration(migration)
+        with suppress(UnsupportedFormat):  # `migrate` reports it
+            finished[migration] = parse_migration(rows[key], key).finished
+    return finished
 
 
 def _pages(db: RawStore, span: Span) -> Iterator[list[_Row]]:

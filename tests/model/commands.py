@@ -180,7 +180,12 @@ class CommandRun:
     def restore_span(self, backup, span, *, must_succeed):
         allowed = self.replaced(span, backup.model)
         duplicates = [table for table in self.tables if not table.is_valid(allowed[table][0])]
-        done = self.restore(backup, *span.words, "--yes", must_succeed=must_succeed and not duplicates)
+        migrations = {table: table.prefix + f"!migration.{MIGRATION}".encode() for table in self.tables}
+        is_outdated = any(
+            span.cuts(table) and self.db.exists(key) and key not in backup.keys[table]
+            for table, key in migrations.items()
+        )
+        done = self.restore(backup, *span.words, "--yes", must_succeed=must_succeed and not (duplicates or is_outdated))
         if not done and duplicates and duplicates[0].read(self.db) != self.model[duplicates[0]]:
             assert "email" in self.printed, "It has stored duplicates, and must name them."
             for table in duplicates:

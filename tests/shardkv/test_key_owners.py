@@ -6,7 +6,7 @@ import json
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -234,6 +234,32 @@ def test_undoing_one_tenant_repairs_the_indexes(shop):
     assert shop("backup", "restore", "backups", "--prefix", "users:ann#", "--yes") == 0, shop.said
     shop.check()
     assert [user.email[:4] for user in shop.users.index("city").scan("Bern")] == ["ann1", "ann2", "bob2"]
+
+
+@LONG
+def test_a_tenant_does_not_come_back_from_before_a_migration(shop):
+    def capitalize(user):
+        return replace(user, city=user.city.upper())
+
+    restore = "backup", "restore", "backups", "--yes", "--prefix"
+    shop.users.migrate(lambda user: user, name="earlier")
+    assert shop("backup", "create", "backups") == 0
+    assert shop(*restore, "users:ann#") == 0, shop.said
+    shop.users.migrate(capitalize, name="capitals")
+    shop.users.delete("ann", 1)
+    shop.users.put(User("eve", 1, "eve@example.org", "OSLO"))
+    before = shop.rows()
+    assert shop(*restore, "users:ann#") == 2 and "the migration capitals" in shop.said
+    assert shop.rows() == before
+    assert shop(*restore, "users:eve#") == 0 and shop.users.count("eve") == 0
+
+    copy = f"{shop.db.keyspace}-old"
+    assert shop(*restore, "users:", "--as", copy) == 0, shop.said
+    with shop.cluster.client(keyspace=copy, timeout=60) as db:
+        db.table(USERS).migrate(capitalize, name="capitals")
+    Path("ann.jsonl").write_text(shop.cluster.run("table", "query", "users", "ann", "--keyspace", copy))
+    assert shop("table", "import", "users", "ann.jsonl", "--replace") == 0, shop.said
+    assert [user.city for user in shop.users.scan("ann")] == ["BERN", "BERN"]
 
 
 @LONG

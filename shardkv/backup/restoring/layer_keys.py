@@ -3,14 +3,18 @@
 A whole keyspace needs none of this: a backup has whole transactions, and workers notice that it was replaced.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 
 from shardkv.backup.results import OnProgress, Progress
+from shardkv.base.units import key_option
 from shardkv.errors import InvalidArgument, ShardKVError, UniqueViolation
 from shardkv.key_owners import repair_all, search
 from shardkv.layers.owners import KeyOwner, starting_with
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, queue_of
 from shardkv.queues.ownership import wake_workers
+from shardkv.tables.definition import TableKeys
+from shardkv.tables.ownership import TableOwner, named_migrations
 from shardkv.topology.documents import Loss
 from shardkv.wire.spans import overlap
 lazy from shardkv.client.blocking.client import Client
@@ -21,6 +25,28 @@ def note_written(db: Client[bytes], keys: Iterable[bytes]) -> None:
     names = {queue_of(key)[0] for key in keys if key.startswith(ALL_QUEUES) and b"}:run:" in key}
     for name in sorted(filter(None, names)):
         wake_workers(db._raw, QueueKeys(name))
+
+
+def check_migrations(
+    db: Client[bytes], owners: Iterable[KeyOwner], open_saved: Callable[[bytes], AbstractContextManager[Client[bytes]]]
+) -> None:
+    """Raise InvalidArgument if saved records would miss a named migration of their table, or pass it twice.
+
+    `open_saved`: loads the saved keys with a prefix.
+    """
+    for table in owners:
+        if isinstance(table, TableOwner) and (now := named_migrations(db.scan, table.name)):
+            with open_saved(TableKeys(table.name).migration("")) as saved:
+                then = named_migrations(saved.scan, table.name)
+            if names := sorted(name for name in now | then if not (now.get(name) and then.get(name))):
+                raise InvalidArgument(
+                    f"The saved and the present records of {table} have not all passed the migration "
+                    f"{', '.join(names)}, so they cannot be mixed.",
+                    detail={"table": table.name},
+                    hint=f"Nothing was changed. Restore `{key_option('--prefix', table.prefix)} --as OTHER`, and "
+                    "finish the migration in both keyspaces. Then pipe the records that you want from `table query` "
+                    "into `table import --replace`.",
+                )
 
 
 def repair_restored(db: Client[bytes], owners: Iterable[KeyOwner], prefix: bytes, on_progress: OnProgress) -> None:

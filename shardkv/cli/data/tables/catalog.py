@@ -8,7 +8,7 @@ from shardkv.tables.schema import NAME, check_name
 from shardkv.tables.untyped import UntypedTable
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.snapshot import Snapshot
-lazy from shardkv.importing.record_loader import named_migrations
+lazy from shardkv.tables.ownership import named_migrations
 
 SCAN_KEYS = 1000
 
@@ -46,7 +46,7 @@ def stored_table(db: Client[bytes] | Snapshot[bytes], name: str) -> UntypedTable
 
 def finished_migrations(db: Client[bytes] | Snapshot[bytes], name: str, *, allow_loss: bool) -> list[str]:
     """Return those that an export records. Raises InvalidArgument for an unfinished one, unless `allow_loss`."""
-    migrations = named_migrations(db, name)
+    migrations = named_migrations(db.scan, name)
     if not allow_loss and (unfinished := [each for each, is_finished in migrations.items() if not is_finished]):
         raise InvalidArgument(
             f"The table {name} has not finished the migration {', '.join(unfinished)}, and an export cannot show which "
