@@ -158,13 +158,15 @@ def test_random_records_come_back_from_every_format(db, command, seed, monkeypat
     for number, kind in enumerate(draw.choices([*VALUES, str, str, datetime], k=draw.randrange(2, 9))):
         columns.append(Column(f"f{number}", kind, draw.random() < 0.5, VALUES[kind](draw)))
     names = {each.name: name for each, name in zip(columns, draw.sample(NAMES, len(columns)), strict=True)}
+    columns.insert(1, Column("note", str, True, ""))  # every seed has empty texts beside None
+    names["note"] = "note"
     keys = [*range(-20, 20)] if key is int else [*dict.fromkeys(["", "id", *(a_text(draw) for _ in range(40))])]
     draw.shuffle(keys)
     # An older type has written half of the records. It lacks one field, and has one that the newer one has lost.
     for own, ids in ((columns[:-1], keys[::2]), (columns[1:], keys[1::2])):
         record_type = a_type(draw, style, key, own, {each.name: names[each.name] for each in own})
         source = db.table(Table("source", record_type, key="id"))
-        for ttl, some in ((None, ids[3:]), (draw.choice([None, 5000]), ids[:3])):
+        for ttl, some in ((None, ids[3:]), (draw.choice([None, 5000]) if seed else 5000, ids[:3])):
             source.put_many(
                 [record_type(id=id, **{each.name: each.value(draw) for each in own}) for id in some], ttl=ttl
             )
