@@ -117,6 +117,8 @@ def repair_all(db: RawStore, owners: Iterable[KeyOwner], span: Span, on_progress
             errors.append(error)
         except ShardKVError as error:
             error.message = f"{done}, but the repair of {owner} has failed. {error.message}"
+            if isinstance(owner, TableOwner):
+                error.hint = f"{error.hint} To finish it, run `shardkv table verify {owner.name} --repair`.".lstrip()
             raise
     if errors:
         lines = [f"{done}, but that has left conflicts:", *(error.message for error in errors)]

@@ -14,9 +14,11 @@ import redis
 
 from shardkv import InvalidArgument, Table, key_owners
 from shardkv.cli.main import main
+from shardkv.errors import ShardUnavailable, StorageError
 from shardkv.importing import import_files, run
 from shardkv.importing.storing import store_columns
 from shardkv.layers.owners import ALL_KEYS
+from shardkv.tables.ownership import TableOwner
 from tests.shardkv.backup import world as backup_world
 from tests.shardkv.cli.redis_source import redis_server
 from tests.worlds.cluster import cluster_world
@@ -220,6 +222,21 @@ def test_a_part_of_a_new_layer_is_repaired_or_named(shop, empty, monkeypatch, ho
 
     assert load(empty, write_rows("rows.jsonl", shop.rows("queue:{mail}:wait:")), monkeypatch) == 2
     assert empty.said.count("lacks its payload") == 2
+
+
+@pytest.mark.parametrize("error", [ShardUnavailable, StorageError])
+def test_the_repair_after_a_delete_outlasts_an_outage_or_says_how_to_finish(shop, monkeypatch, error):
+    def fail_once(*arguments):
+        monkeypatch.setattr(TableOwner, "repair", repair)
+        raise error("It does not work now.")
+
+    repair = TableOwner.repair
+    monkeypatch.setattr(TableOwner, "repair", fail_once)
+    code = shop("delete-range", "--prefix", "users:ann#", "--yes")
+    assert (code == 0) == (error is ShardUnavailable), shop.said
+    if code:
+        assert "table verify users --repair" in shop.said and shop("table", "verify", "users", "--repair") == 0
+    shop.check()
 
 
 def test_undoing_one_tenant_repairs_the_indexes(shop):

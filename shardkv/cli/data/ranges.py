@@ -34,6 +34,7 @@ from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
 from shardkv.wire.checks import check_bounded, to_bounds
 from shardkv.wire.spans import Span
+lazy from shardkv.cli.data.outages import patiently
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.core.partial import Missing
 lazy from shardkv.client.core.scan import Scan, decode_cursor
@@ -261,7 +262,8 @@ def delete_range(
 
         with _DeleteProgress(total, quiet=quiet) as progress:
             _delete(start_call, progress, rate, may_restart=limit is None)
-            repair_all(db._raw, owners, span, progress.show_repair, f"Deleted {counted(progress.deleted, 'key')}")
+            done = f"Deleted {counted(progress.deleted, 'key')}"
+            patiently(lambda: repair_all(db._raw, owners, span, progress.show_repair, done))
     show({"deleted": progress.deleted}, None if quiet else f"Deleted {counted(progress.deleted, 'key')}.")
 
 
