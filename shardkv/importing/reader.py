@@ -30,6 +30,7 @@ from shardkv.importing.rows import (
     folded,
     format_column,
     listed,
+    may_contain_rows,
     stored_row,
     with_columns,
 )
@@ -39,6 +40,10 @@ from shardkv.limits import DEFAULT_LIMITS, Limits
 FORMATS = ("jsonl", "csv", "tsv", "parquet", "arrow")
 TEXT_OPTIONS = ("delimiter", "encoding", "quotes", "header_line", "skip_spaces", "keep_headers")
 SUFFIXES = {".csv": "csv", ".tsv": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
+NESTED_ROWS_HINT = (
+    "Correct the line. Each outermost JSON object is one row. If the rows are inside this one, extract them first, "
+    "as with `jq '.items[]'`. In pandas, pass orient='records' to to_json."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,6 +238,8 @@ class ImportReader(ColumnReader):
                     row = row._replace(key=self._prefix + row.key)
                 check_sizes(len(row.key), len(row.value), self._limits)
             except ValueError as error:
+                if self.rows_read == 1 and may_contain_rows(columns):
+                    raise self.lines.bad(str(error), NESTED_ROWS_HINT) from None
                 raise self.lines.bad(str(error)) from None
             if self._template is not None and self._template.padded:
                 self._warnings += self._template.order_warnings(columns, self.lines.number)

@@ -34,6 +34,7 @@ ROW_NUMBER = "row!n"
 A template cannot name a column with "!" in it, so this hides none.
 """
 _NUMBER_STARTS = set("-0123456789")
+_OBJECTS_START = re.compile(rb"(\[\s*)?\{")
 
 Columns = dict[str, Any]
 """Fields by name: str for CSV and TSV, msgspec.Raw (the original JSON text) for JSONL."""
@@ -145,6 +146,12 @@ def _scalar_text(field: Any) -> str | None:
     if raw.startswith('"'):
         return str(json.loads(raw))
     return raw if raw[:1] in _NUMBER_STARTS else None
+
+
+def may_contain_rows(columns: Columns) -> bool:
+    """Whether a JSON object has a list of objects, or only objects, as a whole document often does."""
+    starts = [_OBJECTS_START.match(field) for field in columns.values() if not isinstance(field, str)]
+    return any(start and start[1] for start in starts) or (bool(starts) and all(starts))
 
 
 class KeyTemplate:
