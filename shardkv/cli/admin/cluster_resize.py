@@ -48,6 +48,13 @@ def resize(admin: Admin, size: int, *, dry_run: bool, rate_bytes_s: int, no_wait
 
     If the nodes come from `host up`, your own units or Helm, the command names the step to take, and exits with 2.
     """
+    try:
+        _resize(admin, size, dry_run=dry_run, rate_bytes_s=rate_bytes_s, no_wait=no_wait, yes=yes)
+    except TimeIsUp as up:
+        raise up.error(hint="The resize may not have started. Repeat the command.") from None
+
+
+def _resize(admin: Admin, size: int, *, dry_run: bool, rate_bytes_s: int, no_wait: bool, yes: bool) -> None:
     plan = admin.resize(size, dry_run=True, rate_bytes_s=rate_bytes_s)
     cancel_slow_message()
     show_plan(plan)
@@ -55,7 +62,8 @@ def resize(admin: Admin, size: int, *, dry_run: bool, rate_bytes_s: int, no_wait
         show(plain({"plan": plan, "resize": None}), _dry_run_text(plan, size))
         return
     if plan.removed:
-        confirm(f"This removes {', '.join(plan.removed)}, after moving their shards to the other nodes.", yes=yes)
+        their = "its" if len(plan.removed) == 1 else "their"
+        confirm(f"This removes {', '.join(plan.removed)}, after moving {their} shards to the other nodes.", yes=yes)
         confirm_exposure(plan, yes=yes, undo=UNDO_REMOVAL)
     states = admin.watch_resize(size, rate_bytes_s=rate_bytes_s, plan=plan)
     if no_wait:

@@ -56,6 +56,7 @@ def serving(*numbers):
 
 def test_a_cluster_grows_and_shrinks_and_asks_first(admin, cluster):
     assert "Would add node-3." in cluster("resize", "3", "--dry-run").text
+    assert "may not have started. Repeat" in cluster("resize", "3", "--timeout", "0.000001", code=3).err
     assert not admin.jobs()
     grown = json.loads(cluster("resize", "3", "--json").text)["resize"]
     assert (grown["added"], grown["bytes_done"]) == (["node-3"], grown["bytes_total"])
