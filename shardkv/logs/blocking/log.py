@@ -206,12 +206,13 @@ class Log[Logged = Any, In = Text]:
         return entries
 
     def _trimmed(self, after: str, mark: str) -> EntriesTrimmed:
+        advice = " Trim only what every reader has read." if mark > after else ""
         return EntriesTrimmed(
             f"The log {self.name!r} was trimmed up to {mark}, so entries after {after} are missing."
             if mark > after
             else f"The log {self.name!r} does not have the position {after}. It was dropped, or has lost entries.",
             detail={"log": self.name, "trimmed": mark},
-            hint=f"Read with after={mark!r} to continue with the oldest entry. Delete only what every reader has read.",
+            hint=f"Read with after={mark!r} to continue with the oldest entry.{advice}",
         )
 
 

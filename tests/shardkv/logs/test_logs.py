@@ -145,6 +145,7 @@ def test_a_drop_leaves_no_key_and_stops_the_readers(db, log, count, is_imported)
     for position in positions:
         with pytest.raises(EntriesTrimmed, match="dropped") as raised:
             log.read(after=position)
+        assert "every reader" not in raised.value.hint, "no trim is to blame"
         assert values(log.read(after=raised.value.detail["trimmed"])) == ["new"]
 
 
