@@ -192,7 +192,7 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
     Every command finds its cluster in the same way: by --router, --data-dir or, if it has that option, --config, else
     by the environment variable SHARDKV_ROUTER, else in ./shardkv-data, else at 127.0.0.1:7400. A keyspace in a URL, as
     in shardkv://HOST/shop, narrows what a command changes or deletes. A command that asks needs --yes without a
-    terminal. Seconds can also be 10m, 1h30m or 2d.
+    terminal. Seconds can also be 10m, 1h30m or 2d. In a size, 1K is 1,024 bytes, and 1KB is 1,000.
 
     Exit codes: 0 success, 1 not found or condition not met, 2 invalid usage or rejected, 3 unavailable or failed.
 
