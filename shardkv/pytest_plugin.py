@@ -133,7 +133,7 @@ class ShardkvCluster:
             while not process.ended():
                 time.sleep(POLL_INTERVAL_S)
         shutil.rmtree(wiped, ignore_errors=True)
-        self._cleanup.callback(admin.wait_ready)
+        self._cleanup.callback(admin.wait_ready, ignore_full=True)
         return name
 
     def pause_node(self, name: str | None = None) -> contextlib.ExitStack:

@@ -75,12 +75,20 @@ def test_nodes_can_be_wiped_only_with_replicas(pytester: pytest.Pytester, replic
     pytester.makeini(f"[pytest]\nshardkv_replicas = {replicas}\n")
     pytester.makepyfile(
         """
+        import time
+        from shardkv import Admin
+
         def test_wipe(shardkv_cluster):
             db = shardkv_cluster.client(timeout=30)
             for count, name in enumerate(shardkv_cluster.nodes, 1):
                 (mark := shardkv_cluster.data_dir / name / "mark").touch()
                 shardkv_cluster.wipe_node(name)
                 assert db.incr("wipes") == count and not mark.exists()
+            with Admin(shardkv_cluster.address) as admin:  # a full keyspace does not fail the teardown
+                db.put("large", bytes(200_000))
+                admin.set_size(shardkv_cluster.keyspace, max_bytes=100_000)
+                while not any(each.is_full for each in admin.keyspaces()):
+                    time.sleep(0.05)
         """
     )
     done = pytester.runpytest_subprocess("-p", "no:xdist")
