@@ -25,7 +25,7 @@ from shardkv.control.state.job_documents import (
     removals,
 )
 from shardkv.control.state.keyspaces import desired_state, starter_of
-from shardkv.control.state.replica_status import only_copies
+from shardkv.control.state.replica_status import listed, only_copies, unknown_shards
 from shardkv.errors import ConditionFailed, InvalidArgument, UnavailableError
 from shardkv.topology.documents import JOB_ID_COUNTER, JOBS, SHARD_ID_COUNTER, WANTED, DesiredNodeDocument, JobDocument
 from shardkv.topology.remedies import Step, node_addition, refusal
@@ -95,6 +95,11 @@ def choose_nodes(cluster: ClusterState, size: int, may_remove: list[str] | None 
         joining = sum(name not in topology.nodes or name not in active for name in nodes)
         check_removable(topology, leaving[-1], added=joining, removed=leaving[:-1])
     _check_serving(cluster, [name for name in nodes if name in topology.nodes])
+    for name in leaving:
+        if name in active and (unknown := unknown_shards(cluster, name)):
+            problem = f"Node {name} may have the only copy of {listed(unknown)}, which the metadata does not know."
+            how = "To remove it and leave that data in its directory, "
+            raise refusal(InvalidArgument, problem, how, Step("remove_node", [name]), ".")
     if may_remove is not None and (unconfirmed := [name for name in leaving if name in {*active} - {*may_remove}]):
         raise ConditionFailed(
             f"Another command has changed the nodes: {counted(size, 'node')} would now mean removing "
@@ -123,7 +128,7 @@ def check_launched(topology: Topology, names: list[str]) -> None:
 def _removal_rank(cluster: ClusterState, name: str, confirmed: list[str]) -> int:
     """Return how suitable a node is for removal; the highest leaves first."""
     is_up = cluster.is_up(name)
-    if not is_up and only_copies(cluster, name):
+    if unknown_shards(cluster, name) or (not is_up and only_copies(cluster, name)):
         return 0
     return 3 if name in confirmed else 1 if is_up else 2
 

@@ -84,13 +84,16 @@ def last_job_of(topology: Topology, kind: JobKind, node: str) -> JobDocument | N
 def ensure_job(builder: MetaTxnBuilder, kind: JobKind, node: str, now_ms: int, rate_bytes_s: int, **args: Any) -> int:
     """Return the id of the active job that adds or removes a node. Without one, create it with these further `args`.
 
-    A rate other than 0 also applies to a job that exists.
+    A rate other than 0 also applies to a job that exists. A removal without `resize` takes the job over from a resize,
+    so that no later one keeps the node.
     """
     job = last_job_of(builder.topology, kind, node)
     if job is None or job.state not in ACTIVE:
         return new_job(builder, kind, {"node": node, **args}, now_ms, rate_bytes_s)
-    if rate_bytes_s not in (0, job.rate_bytes_s):
-        builder.put(f"{JOBS}{job.id}", msgspec.structs.replace(job, rate_bytes_s=rate_bytes_s))
+    is_by_name = kind == "remove" and args.get("resize") is None
+    kept = {name: value for name, value in job.args.items() if not (is_by_name and name == "resize")}
+    if (changed := msgspec.structs.replace(job, args=kept, rate_bytes_s=rate_bytes_s or job.rate_bytes_s)) != job:
+        builder.put(f"{JOBS}{job.id}", changed)
     return job.id
 
 

@@ -14,6 +14,7 @@ from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.state.links import witnesses
 from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
+from shardkv.topology.history import has_ended
 from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
 
 
@@ -102,6 +103,13 @@ def only_copies(cluster: ClusterState, node: str) -> list[ShardDocument]:
     """Return the shards whose data is lost with the directory of a node, as far as the running nodes can tell."""
     held = (shard for shard in cluster.topology.shards.held_by(node) if has_user_data(shard) and node in shard.isr)
     return sorted((shard for shard in held if {*cluster.in_sync(shard)} <= {node}), key=lambda shard: shard.id)
+
+
+def unknown_shards(cluster: ClusterState, node: str) -> list[int]:
+    """Return the shards that a node keeps although the metadata has never had them, as after a rebuild."""
+    topology, last = cluster.topology, cluster.last_reports.get(node)
+    kept = last.report.kept if last is not None and last.report is not None else []
+    return [each for each in kept if each not in topology.shards and not has_ended(topology, each)]
 
 
 def waiting_for(node: str) -> Advice:

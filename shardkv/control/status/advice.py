@@ -17,6 +17,7 @@ from shardkv.control.state.replica_status import (
     only_copies,
     outage_advice,
     room_problem,
+    unknown_shards,
 )
 from shardkv.control.status.absent_machines import absent_machine_advice, absent_machines
 from shardkv.control.status.balance_advice import balance_advice
@@ -33,7 +34,7 @@ from shardkv.control.status.machine_advice import peer_replacement, replacement,
 from shardkv.control.status.machine_names import name_advice
 from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
-from shardkv.topology.history import OUTDATED_HINT, has_ended
+from shardkv.topology.history import OUTDATED_HINT
 from shardkv.topology.remedies import Advice, Step, advice, advice_of, node_addition
 lazy from shardkv.control.status.status import Job, Node, Process, Status
 
@@ -218,8 +219,7 @@ def _node_findings(cluster: ClusterState, node: Node) -> Iterator[Finding]:
 
 
 def _kept_findings(cluster: ClusterState, node: Node) -> Iterator[Finding]:
-    shards, problem = cluster.topology.shards, f"Node {node.name} keeps data of "
-    unknown = [each for each in node.kept if each not in shards and not has_ended(cluster.topology, each)]
+    unknown, problem = unknown_shards(cluster, node.name), f"Node {node.name} keeps data of "
     if known := [each for each in node.kept if each not in unknown]:
         yield finding(
             "data_leaving",
@@ -317,6 +317,6 @@ def _job_findings(jobs: list[Job]) -> Iterator[Finding]:
     for job in jobs:
         if job.state == "paused":
             yield job_paused(job)
-        elif job.problem:
+        elif job.problem and job.steps:  # other waits end by themselves, or have the finding of their cause
             waiting = f"Job {job.id} ({job.title}) is waiting: "
             yield finding("job_waiting", str(job.id), waiting, Advice(job.problem, job.steps))

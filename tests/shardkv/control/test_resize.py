@@ -9,7 +9,7 @@ from shardkv.control.commands.commands import ADMIN_COMMANDS, plan
 from shardkv.control.jobs import job_steps
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.job_documents import ENDED
-from shardkv.control.status.describe import describe_job
+from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import ConditionFailed, InvalidArgument, UnavailableError
 from shardkv.topology.documents import DesiredNodeDocument, MetaDocument
 from shardkv.topology.remedies import Step, advice_of
@@ -61,6 +61,17 @@ def test_a_resize_makes_the_moves_of_its_plan_and_each_copy_moves_once(before, a
     assert world.ask("resize", size=after) == {"nodes": reply["nodes"], "added": [], "removed": [], "jobs": []}
 
 
+def test_jobs_that_wait_for_each_other_are_no_warning():
+    world, problems = launched(3, shards=24, replicas=1), set()
+    world.ask("resize", size=9)
+    start_added(world)
+    while any(job.state not in ENDED for job in world.jobs):
+        world.tick()
+        problems |= {job.problem for job in world.jobs}
+        assert not [each for each in describe_status(world.state()).findings if each.is_problem]
+    assert any("Waiting for job" in each for each in problems)
+
+
 @pytest.mark.parametrize(("first", "second"), [(6, 6), (3, 3), (6, 3), (3, 6)])
 def test_of_two_resizes_from_one_view_only_one_is_applied(first, second):
     world = launched(4)
@@ -92,6 +103,25 @@ def test_a_larger_size_keeps_the_nodes_of_a_resize_but_not_one_that_was_removed_
     assert (reply["added"], reply["removed"]) == (["n5", "node-1"], ["n1"])
     settle(world)
     assert sorted(world.held()) == ["n2", "n3", "n4", "n5", "node-1"]
+
+
+@pytest.mark.parametrize(("verb", "named"), [("remove_node", {"name": "n4"}), ("remove_nodes", {"names": ["n4"]})])
+def test_a_node_that_is_removed_by_name_during_a_resize_is_not_kept_by_the_next(verb, named):
+    world = launched(4)
+    world.ask("resize", size=3)
+    world.ask(verb, **named)
+    assert world.ask("resize", size=4)["nodes"] == ["n1", "n2", "n3", "node-1"]
+    settle(world)
+    assert wishes(world, "removed") == ["n4"]
+
+
+def test_a_resize_keeps_a_node_with_data_that_the_metadata_does_not_know():
+    world = launched(3, replicas=1)
+    world.reported["n3"] = {"kept": [999]}
+    assert plan(world.state(), {"kind": "resize", "size": 1}).removed == ["n1", "n2"]
+    world.reported["n2"] = {"kept": [998]}
+    with pytest.raises(InvalidArgument, match="n3 may have the only copy of shard 999"):
+        world.ask("resize", size=1)
 
 
 def test_a_node_that_is_down_leaves_first_if_its_data_has_other_copies():
