@@ -20,6 +20,7 @@ lazy import shutil
 import click
 
 from shardkv.base.this_machine import is_host, start_hint
+from shardkv.cli.json_output import current_output
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import (
     SECONDS,
@@ -44,7 +45,7 @@ from shardkv.servers.server_command import config_option, durability_option, ins
 lazy from shardkv.admin import Admin
 lazy from shardkv.admin.switches import set_switch
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
-lazy from shardkv.cli.admin.cluster_status import cluster_text, seen_by_router, serves, with_diagnosis
+lazy from shardkv.cli.admin.cluster_status import cluster_text, headline, seen_by_router, serves, with_diagnosis
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection, is_default_cluster
 lazy from shardkv.launcher.detached import run_detached, stay_detached
 lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
@@ -399,14 +400,17 @@ def status(
     while True:
         with message_when_slow("Waiting for the cluster's processes ..."):
             report = _status(ctx, data_dir, config_file, router)
-        if wants_json():
+        code = 0 if serves(report) else UNAVAILABLE
+        if wants_json() and code and not keep_watching:
+            show(report)
+            current_output().fail("not_serving", headline(report), "See `findings`, or leave out --json.")
+        elif wants_json():
             click.echo(as_json(report) if keep_watching else json.dumps(report, indent=2))
         else:
             if keep_watching:
                 click.clear()
             may_summarize = not shows_all and sys.stdout is not None and sys.stdout.isatty()
             click.echo(cluster_text(report, shutil.get_terminal_size() if may_summarize else None))
-        code = 0 if serves(report) else UNAVAILABLE
         if not keep_watching:
             return code
         try:

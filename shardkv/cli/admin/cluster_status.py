@@ -185,8 +185,7 @@ def _summary(status: dict[str, Any]) -> list[str]:
     totals = (
         f"{counted(len(nodes), 'node')}: {states}. {shards}, {size_text(sum(node['bytes'] or 0 for node in nodes))}."
     )
-    headline = _local_headline(status) if "processes" in status else _headline(status)
-    parts = [f"{headline}\n{totals} To see all, pass --all."]
+    parts = [f"{headline(status)}\n{totals} To see all, pass --all."]
     troubled = [node for node in nodes if node["state"] != SERVING or _node(node)[-1] != "-"]
     listed = {node["name"] for node in troubled}
     states_by_name = {each["name"]: each["state"] for each in (*cluster["processes"], *status.get("processes", ()))}
@@ -212,6 +211,10 @@ def _paragraphs(status: dict[str, Any], first: list[str]) -> list[str]:
 
 def _id_line(status: dict[str, Any]) -> list[str]:
     return [f"  cluster id      {status['cluster_id']}"] if status.get("cluster_id") else []
+
+
+def headline(status: dict[str, Any]) -> str:
+    return _local_headline(status) if "processes" in status else _headline(status)
 
 
 def _headline(status: dict[str, Any]) -> str:
@@ -432,7 +435,12 @@ def _jobs(cluster: dict[str, Any]) -> list[str]:
         )
         for job in cluster["jobs"]
     ]
-    reasons = [f"  Job {job['id']}: {job['reason']}" for job in cluster["jobs"] if job.get("reason")]
+    reasons = [
+        f"  Job {job['id']}: {text}"
+        for job in cluster["jobs"]
+        for text in (job.get("reason"), "" if job.get("steps") else job.get("problem"))  # one with steps is a finding
+        if text
+    ]
     header = ("job", "kind", "state", "shards", "moved", "rate", "left", "time left")
     return ["\n".join([table(header, rows), *reasons])] if rows else []
 

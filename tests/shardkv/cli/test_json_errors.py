@@ -92,3 +92,11 @@ def test_a_partial_result_gets_an_error(run, monkeypatch):
     monkeypatch.setattr(command, "callback", lambda **_: show({"nodes": []}) or 3)
     done = run("cluster", "compact", "--json")
     assert (done.code, json.loads(done.out)["nodes"], error_of(done)["code"]) == (3, [], "incomplete")
+
+
+def test_a_status_that_is_not_serving_has_an_error(run, monkeypatch):
+    report = {"state": "stopped", "processes": [], "cluster": None}
+    monkeypatch.setattr("shardkv.cli.admin.cluster._status", lambda *_: report)
+    done = run("cluster", "status", "--json")
+    assert (done.code, error_of(done)["message"]) == (3, "The cluster is stopped.")
+    assert json.loads(done.out).items() > report.items()
