@@ -148,9 +148,13 @@ def _by_name(founders: dict[str, str]) -> dict[str, str]:
     return dict(sorted(founders.items(), key=lambda item: item[1]))
 
 
+def is_at(node: Node, address: str) -> bool:
+    return address in (_address_of(node), node.host)
+
+
 def nodes_at(nodes: list[Node], address: str) -> list[Node]:
     """Return the nodes of a machine, by port. Those that have not joined come last."""
-    found = [node for node in nodes if node.wish != "removed" and address in (_address_of(node), node.host)]
+    found = [node for node in nodes if node.wish != "removed" and is_at(node, address)]
     return sorted(found, key=lambda node: parse_address(node.address)[1] if node.address else 1 << 16)
 
 

@@ -18,7 +18,14 @@ from msgspec.structs import replace
 from shardkv.admin import Admin, Job
 from shardkv.base.rates import progress_text
 from shardkv.base.units import size_text
-from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, ShardKVError, VersionMismatch
+from shardkv.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    LaunchError,
+    ShardKVError,
+    UnavailableError,
+    VersionMismatch,
+)
 from shardkv.host import files, layout, services
 from shardkv.host.checks import bind_address, etcd_version, machine_findings
 from shardkv.host.credentials import PRIVATE, PUBLIC
@@ -29,7 +36,7 @@ from shardkv.host.layout import ETC, HostRecord, NodePlace, read_host, with_port
 from shardkv.host.machine import Machine
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
 from shardkv.host.optional import changes
-from shardkv.host.roles import nodes_at, processes_at, with_current_founders
+from shardkv.host.roles import is_at, nodes_at, processes_at, with_current_founders
 from shardkv.limits import MIB
 from shardkv.version import __version__
 
@@ -103,7 +110,7 @@ def wait_until_spare(machine: Machine, host: HostRecord, timeout_s: float) -> No
             status = admin.wait_safe(
                 ignore_full=True, timeout=timeout_s, on_wait=services.progress(machine.report, stopped)
             )
-        except (DeadlineExceeded, InvalidArgument, LaunchError) as error:
+        except (DeadlineExceeded, InvalidArgument, LaunchError, UnavailableError) as error:
             raise type(error)(f"Nothing was restarted. {error}", hint="To restart anyway, pass --force.") from error
     if single := [each.name for each in status.keyspaces if each.replicas == 1]:
         machine.report(f"These keyspaces have one copy, and pause during the restart: {', '.join(single)}.")
@@ -194,7 +201,7 @@ def remove(machine: Machine, host: HostRecord, address: str) -> None:
                 hint=f"Stop it, and run `shardkv host up NEW --join cluster.join --replace {address}` on another.",
             )
         if address != host.address:
-            if not nodes and not routers:
+            if not routers and not any(is_at(node, address) for node in status.nodes):  # also a removed one
                 raise InvalidArgument(f"The cluster has no machine {address}.", hint="See `shardkv cluster status`.")
             if any(router.state == "serving" for router in routers):
                 raise InvalidArgument(f"{address} still answers.", hint="Run `shardkv host remove` there.")

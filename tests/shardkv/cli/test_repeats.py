@@ -46,7 +46,7 @@ EXCEPTIONS = {
         host secret new; host secret add; host secret drop-old
     """,
     "An id ends by itself, so one that is gone looks like one that is misspelled.": "cluster disconnect",
-    "The machine has no record of its cluster afterward.": "host remove",
+    "Without an ADDRESS: the machine has no record of its cluster afterward.": "host remove",
     "It cannot tell its own data from later writes, so a second run needs --replace.": "backup restore",
 }
 """Also some forms of the others: `user rotate` and `add-node` without a password or name, and `free-history ID`."""
