@@ -27,15 +27,15 @@ from tests.worlds.s3_mock import LOCATION, mock_s3
 from tests.worlds.waiting import until
 
 
+def apply_stored(standby, location):
+    site = standby.admin._site(None)
+    with taking_over(site, site.cluster.topology().role, StandbySource(site.cluster, location)) as applier:
+        applier.catch_up()
+
+
 @pytest.fixture
 def s(tmp_path):
     """A standby that has its first copy. `catch_up` brings it to the present."""
-
-    def apply():
-        site = west.admin._site(None)
-        with taking_over(site, site.cluster.topology().role, StandbySource(site.cluster, location)) as applier:
-            applier.catch_up()
-
     location = tmp_path / "from-east"
     with (
         cluster(tmp_path / "east", 1) as east,
@@ -47,9 +47,13 @@ def s(tmp_path):
         east.db.put("first", "1")
         moment()
         east.id = west.admin.create_standby(location)
-        apply()
+        apply_stored(west, location)
         yield SimpleNamespace(
-            east=east, west=west, location=location, moment=moment, catch_up=lambda: (moment(), apply())
+            east=east,
+            west=west,
+            location=location,
+            moment=moment,
+            catch_up=lambda: (moment(), apply_stored(west, location)),
         )
 
 
@@ -113,6 +117,23 @@ def test_a_cache_reaches_the_standby_once_it_has_a_queue(s, tmp_path):
         with following(s.west, tmp_path / "from-west"):
             s.west.admin.switch_standby(s.east.admin)
         assert west.queue("mail").take().payload == "hello"
+
+
+@pytest.mark.long
+def test_a_promotion_after_the_loss_of_the_source_succeeds(tmp_path):
+    location = tmp_path / "from-east"
+    with cluster(tmp_path / "west", 1) as west:
+        with cluster(tmp_path / "east", 1) as east, following(east, location) as moment, east.client(timeout=60) as db:
+            moment()
+            west.admin.create_standby(location)
+            apply_stored(west, location)
+            east.admin.create_keyspace("idle", shards=1)
+            for number in range(3):
+                db.put("last", str(number))
+                moment()
+        assert command(west, "promote") == 0
+        with west.client(timeout=60) as db:
+            assert db.incr("last") == 3
 
 
 @pytest.mark.long
