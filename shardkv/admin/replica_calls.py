@@ -99,7 +99,8 @@ class ReplicaCalls:
         as before a backup or a restart. `ignore_restores`: for a backup, also accept the temporary keyspaces of a
         restore, which may have been abandoned. It implies `ignore_full`.
 
-        Raises KeyspaceFull at once, and otherwise DeadlineExceeded. `detail["findings"]` has the reasons.
+        Raises KeyspaceFull at once, UnavailableError as soon as only failed removals remain, and otherwise
+        DeadlineExceeded. `detail["findings"]` has the reasons.
         """
         ignores_full = ignore_full or ignore_restores
         return self._wait_until("ready", timeout, on_wait, ignores_restores=ignore_restores, ignores_full=ignores_full)
@@ -149,6 +150,8 @@ class ReplicaCalls:
             if full := [each for each in obstacles if each.code == "keyspace_full"]:
                 problem = f"The cluster is not {goal}. {' '.join(each.text for each in full[:OBSTACLES_NAMED])}"
                 raise _not_ready(KeyspaceFull, problem, "To wait for the rest anyway, pass --ignore-full.", obstacles)
+            if {each.code for each in obstacles} == {"removal_failed"}:  # that never ends by itself
+                raise _not_ready(UnavailableError, f"The cluster is not {goal}. {reason}", "", obstacles)
             if time.monotonic() >= end:
                 problem = f"The cluster is not {goal} after {timeout_s:g} s. {reason}"
                 raise _not_ready(DeadlineExceeded, problem, "See `shardkv cluster status`.", obstacles)

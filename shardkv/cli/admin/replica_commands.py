@@ -146,8 +146,9 @@ def wait(
       shardkv cluster wait --timeout 60
       shardkv cluster wait --safe --ignore-full
     \f
-    A cluster is not ready while the removal of a node has failed or is paused, or while its launcher is gone. A
-    standby is ready, and so is a cluster whose writes were stopped. docs/monitoring.md lists all that it waits for.
+    A cluster is not ready while the removal of a node has failed or is paused, or while its launcher is gone. If only
+    a failed removal remains, the command fails without waiting further. A standby is ready, and so is a cluster whose
+    writes were stopped. docs/monitoring.md lists all that it waits for.
     """
     if safe and ignore_restores:
         raise click.UsageError("--safe waits for all keyspaces, so it takes no --ignore-restores.")

@@ -8,6 +8,9 @@ from shardkv.control.status.findings import Finding, finding
 from shardkv.topology.remedies import Step
 lazy from shardkv.control.status.status import Node
 
+_FAILURES = {"crash loop": ("crash_loop", "keeps crashing"), "failed": ("start_failed", "cannot start")}
+"""By the state of a process: the code, and what it does. The cluster serves without its web process."""
+
 
 class LaunchedProcess(msgspec.Struct, frozen=True):
     """The part of a record in the launcher's processes.json that the diagnosis needs."""
@@ -16,6 +19,7 @@ class LaunchedProcess(msgspec.Struct, frozen=True):
     state: str
     restarts: int = 0
     problem: str | None = None
+    role: str = ""
 
 
 class LauncherReport(msgspec.Struct, frozen=True):
@@ -42,7 +46,6 @@ def launcher_findings(launcher: LauncherReport) -> Iterator[Finding]:
     for each in launcher.processes:
         cause = f"{each.problem.rstrip('.')}. " if each.problem else ""
         logs = Step("read_log", [each.name]), ", and remove the cause. The launcher then starts it."
-        if each.state == "crash loop":
-            yield finding("crash_loop", each.name, f"{each.name} keeps crashing. {cause}", logs)
-        elif each.state == "failed":
-            yield finding("start_failed", each.name, f"{each.name} cannot start. {cause}", logs)
+        if each.state in _FAILURES:
+            code, fault = _FAILURES[each.state]
+            yield finding("page_down" if each.role == "web" else code, each.name, f"{each.name} {fault}. {cause}", logs)

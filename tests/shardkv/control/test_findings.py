@@ -2,12 +2,15 @@
 
 import re
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from shardkv.admin import Advice, Finding, Job, Keyspace, Node, Process, SiteStatus, Status, Step
+from shardkv import DeadlineExceeded, UnavailableError
+from shardkv.admin import Admin, Advice, Finding, Job, Keyspace, Node, Process, SiteStatus, Status, Step
 from shardkv.control.status.diagnosis import diagnosed
 from shardkv.control.status.findings import CODES, kind_of
+from shardkv.control.status.launcher_status import LauncherReport, launcher_findings
 from shardkv.control.status.verdict import verdict_of
 from shardkv.topology.documents import LastBackupDocument
 from tests.worlds.documents import DOCS
@@ -58,6 +61,23 @@ def test_a_status_without_findings_is_judged_by_its_fields(fields, verdict, obst
     assert verdict_of(status.findings).state == verdict
     assert [each.code for each in status.findings if kind_of(each).blocks_wait] == obstacles
     assert diagnosed(status, now_ms=0) == status
+
+
+@pytest.mark.parametrize("state", ["crash loop", "failed"])
+@pytest.mark.parametrize("role", ["web", "router", "node"])
+def test_only_a_broken_web_process_holds_up_no_backup(role, state):
+    launcher = msgspec.convert({"processes": [{"name": "p", "role": role, "state": state}]}, LauncherReport)
+    (found,) = launcher_findings(launcher)
+    assert (found.severity, kind_of(found).blocks_wait) == ("degraded", role != "web")
+
+
+@pytest.mark.parametrize(("jobs", "error"), [([], UnavailableError), ([Job(1, "move", "running")], DeadlineExceeded)])
+def test_a_wait_ends_once_only_a_failed_removal_remains(monkeypatch, jobs, error):
+    status = diagnosed(replace(HEALTHY, nodes=DRAINING, jobs=jobs), now_ms=0)
+    monkeypatch.setattr(Admin, "_status", lambda *_, **__: status)
+    with Admin("127.0.0.1:1") as admin, pytest.raises(error, match="remove-node n") as caught:
+        admin.wait_ready(timeout=0.01)
+    assert caught.type is error
 
 
 def test_its_advice_and_notes_are_kept():

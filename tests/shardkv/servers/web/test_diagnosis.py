@@ -160,7 +160,7 @@ FAULTS = [
     Fault(cache_full_of_jobs, "keyspace_full", "refusing writes", "Move those to another keyspace", "fails at once"),
     Fault(stopped_writes, "writes_stopped", "refusing writes", "standby resume-writes", "ready"),
     Fault(paused_removal, "removal_paused", "serving", "job resume", "times out"),
-    Fault(failed_removal, "removal_failed", "degraded", "remove-node node-2", "times out"),
+    Fault(failed_removal, "removal_failed", "degraded", "remove-node node-2", "fails at once"),
     Fault(lambda world: frozen(world, "node-2"), "node_down", "outage", "cluster restart node-2", "times out"),
     Fault(lambda world: frozen(world, "meta"), "metadata_down", "degraded", "cluster restart meta", "times out"),
     Fault(lambda world: frozen(world, "router-1"), "process_down", "outage", "restart router-1", "cannot ask"),
@@ -219,7 +219,7 @@ def test_all_give_the_same_answer(world, page, fault):
         done = cluster(world, "wait", "--timeout", "600" if fault.wait == "fails at once" else "1")
         assert done.returncode == (0 if fault.wait == "ready" else 3)
         assert fault.step in done.stderr or fault.wait == "cannot ask", done.stderr
-        if fault.wait == "fails at once":
+        if fault.code == "keyspace_full":
             for option in ("--ignore-full", "--ignore-restores"):  # the backup unit of 0.11.0 passes the second
                 cluster(world, "wait", "--timeout", "60", option).check_returncode()
         elif fault.code.startswith(("removal", "launcher")):
