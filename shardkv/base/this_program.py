@@ -1,6 +1,7 @@
 """The names under which this program appears to operators: in the list of clients, and as the holder of a lock.
 
-Invariant: `signature` ends in " pid N", and has at most 300 bytes even as JSON. By that, nodes never evict a lock.
+Invariant: `signature` ends in " pid N", and with a lock's mark has at most 300 bytes even as JSON. By that, nodes
+never evict a lock.
 """
 
 import os

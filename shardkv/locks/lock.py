@@ -4,7 +4,8 @@ A lock is stored as a key. The program that creates the key holds the lock until
 The version of the key is the fencing number.
 
 Invariant: only the holder deletes or extends the key, because its writes require the version of its previous write.
-If the reply to an extension is lost, the holder reads that version: the value of an extension names its fencing number.
+If the reply to an extension is lost, the holder reads that version: the value has a mark of its acquisition.
+An extension keeps the size of the value, so that it works in a full keyspace.
 
 Threads or tasks may share a lock object, so it remembers the acquisition of each. A call acts on the caller's own, even
 if that has expired. A caller without one, such as a thread that only extends the lock, acts on the latest. In a forked
@@ -32,7 +33,7 @@ from shardkv.locks.alarms import call_later
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.takers import LockReference
-from shardkv.locks.waiting import Face, LockWaiter, WantedLock, extension_mark, holder_value
+from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
@@ -56,8 +57,9 @@ class _Store[Number, Flag, Seconds](Protocol):
 class _Acquisition:
     """One acquisition of a lock. With `fence` 0, it stands for a lock that is not held."""
 
-    def __init__(self, fence: int, mutex: Any) -> None:
+    def __init__(self, fence: int, mutex: Any, mark: str = "") -> None:
         self.fence = fence
+        self.mark = mark
         self.version = fence
         """Version of the key after this holder's last write; 0: not held."""
         self.is_in_doubt = False
@@ -177,7 +179,7 @@ class _Lock[Store: _Store[Any, Any, Any]]:
         wanted = WantedLock(name=self.name, label=self._label, ttl=self.ttl, wait=self._wait, options=self._timeout)
         waiter = LockWaiter(self._store, wanted, face, is_nested=is_inside_block(self._identity()))
         version, written_at = yield from waiter.acquire()
-        held = self._by_caller[self._caller()] = _Acquisition(version, self._new_mutex())
+        held = self._by_caller[self._caller()] = _Acquisition(version, self._new_mutex(), waiter.mark)
         held.until = written_at + self.ttl
         self._latest = held
         if self._auto_extend:
@@ -196,7 +198,7 @@ class _Lock[Store: _Store[Any, Any, Any]]:
         """Implement `extend`. Requires `held.mutex`."""
         with self._as_holder(held):
             started_at = time.monotonic()
-            put = partial(self._store.put, self.name, holder_value(self._store, held.fence), ttl=ttl, **timeout)
+            put = partial(self._store.put, self.name, holder_value(self._store, held.mark), ttl=ttl, **timeout)
             try:
                 held.version = yield from self._writing(held, put, timeout)
             except BaseException:
@@ -220,7 +222,7 @@ class _Lock[Store: _Store[Any, Any, Any]]:
             return False
         without_codec: Any = getattr(self._store, "_raw", self._store)
         row = yield partial(without_codec.get, self.name, with_version=True, **timeout)
-        if row is None or row[1] == held.version or extension_mark(held.fence).encode() not in row[0]:
+        if row is None or row[1] == held.version or held.mark.encode() not in row[0]:
             return False
         held.version = row[1]
         return True

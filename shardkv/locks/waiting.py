@@ -50,7 +50,7 @@ LONG_WAIT_S = 10.0
 
 log = logging.getLogger("shardkv.locks")
 
-_HOLDER = re.compile(r'"?(?:.{0,2}fence \d+, )?(.{0,300} pid \d+)"?', re.DOTALL)
+_HOLDER = re.compile(r'"?(?:.{0,3}#[0-9a-f]{16} )?(.{0,300} pid \d+)"?', re.DOTALL)
 """Finds `holder_value` in a value of any codec. Other values are not for messages."""
 _WATCH_ERRORS = ShardKVError, UnicodeError
 """After these a waiter polls. With `decode_responses`, a name that is not text cannot be decoded."""
@@ -94,6 +94,8 @@ class LockWaiter:
         self._is_nested = is_nested
         self._key = pack_text(wanted.name, "key")
         self._id = os.urandom(WAITER_BYTES)
+        self.mark = f"#{self._id[:8].hex()} "
+        """Starts the value of this acquisition and its extensions. No codec escapes it."""
         self._started_at = time.monotonic()
         self._deadline = math.inf if wanted.wait is None else self._started_at + wanted.wait
         self._position = 0
@@ -145,7 +147,8 @@ class LockWaiter:
             now = time.monotonic()
             is_last = now >= self._deadline or self._is_nested
             if self._position <= 1 or is_last:
-                put = partial(self._store.put, self._key, holder_value(self._store), ttl=wanted.ttl, if_absent=True)
+                value = holder_value(self._store, self.mark)
+                put = partial(self._store.put, self._key, value, ttl=wanted.ttl, if_absent=True)
                 with suppress(ConditionFailed):
                     return (yield partial(put, **wanted.options)), now
                 if not is_last:
@@ -259,11 +262,6 @@ class _Sleep:
         self._until = time.monotonic() + ttl
 
 
-def holder_value(store: object = None, fence: int = 0) -> str:
-    """Return the value of a lock's key, which tells users who holds the lock. `fence`: for an extension."""
-    return LockValue((extension_mark(fence) if fence else "") + signature(context_of(store).client_name))
-
-
-def extension_mark(fence: int) -> str:
-    """Return the text that only the extensions of one acquisition write. No codec escapes it."""
-    return f"fence {fence}, "
+def holder_value(store: object = None, mark: str = "") -> str:
+    """Return the value of a lock's key, which tells users who holds the lock. `mark`: that of `LockWaiter`."""
+    return LockValue(mark + signature(context_of(store).client_name))
