@@ -189,7 +189,8 @@ def test_the_commands_manage_users_and_show_no_secret(world, run, monkeypatch):
     monkeypatch.setenv("SHARDKV_CA_FILE", str(world.ca_file))
     monkeypatch.setenv("SHARDKV_ROUTER", "shardkvs://{user}:{password}@".format(**boss) + world.addresses[0])
     token = json.loads(run("user", "add", "app", "--json").text)["token"]
-    assert run("user", "add", "app").code == run("user", "revoke", "app", "read").code == 2
+    again = run("user", "add", "app")
+    assert (again.code, again.text, run("user", "revoke", "app", "read").code) == (0, "", 2)
     assert run("user", "grant", "app", "write", "--keyspace", "other", "--prefix", "a:").code == 0
     assert run("user", "grant", "app", "read").text == "Granted to app: read on default.\n"
     assert run("user", "rotate", "app", "--password-stdin", stdin=f"{password}\r\n".encode()).code == 0

@@ -11,6 +11,8 @@ def test_buckets_of_the_same_name_on_two_servers_have_their_own_readers(monkeypa
         monkeypatch.setenv(ENDPOINTS[0], server)
         return reader_of(location)
 
+    for name in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.setenv(name, "dummy")
     near, far = "http://127.0.0.1:7801", "http://127.0.0.1:7802"
     assert reader("s3://backups/shop", near) != reader("s3://backups/shop", far)
     assert reader("s3://backups/shop", near) == reader("s3://backups/shop", near)

@@ -53,7 +53,9 @@ def test_the_name_of_an_export(run, router, tmp_path):
     target = tmp_path / "a.csv.gz"
     refusal = run("export", str(target)).err
     assert "would get JSON lines" in refusal and "Only a table" in refusal and not target.exists()
-    words = "export", str(target), "--format", "jsonl"
+    assert run("export", str(target), "--format", "jsonl").code == 2 and not target.exists()
+    target = tmp_path / "a.jsonl.gz"
+    words = "export", str(target)
     assert [run(*words, "--prefix", "none").code for _ in range(2)] == [0, 0]
     assert run(*words).code == 0 and target.stat().st_mode & 0o777 == 0o600
     assert run(*words, "--prefix", "none").code == 2

@@ -47,7 +47,7 @@ def test_programs_that_start_together_create_one_keyspace(run, shared_cluster):
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(create, range(4))) == ["serving"] * 4
     line = ("keyspace", "create", "startup", "--router", shared_cluster.address, "--json")
-    assert run(*line).code == 2
+    assert (run(*line).code, run(*line, "--shards", "3").code) == (0, 2)
     assert json.loads(run(*line, "--if-not-exists").out)["shards"] == 2
     with Admin(shared_cluster.address) as admin:
         admin.drop_keyspace("startup")

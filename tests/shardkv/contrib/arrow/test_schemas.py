@@ -103,7 +103,9 @@ def test_a_client_and_the_codec_msgpack_are_named_as_the_cause(db):
 def test_an_export_prints_its_schema_and_its_doubts(db, run, url, tmp_path):
     db.put_many({"a": '{"n": 1, "mixed": 1}', "b": '{"mixed": "x"}'})
     words = ["--format", "parquet", "--schema", "infer", "--types", "typo:int", "--router", url, "--timeout", "60"]
-    messages = run("export", str(tmp_path / "out"), *words).err
+    refused = run("export", str(tmp_path / "refused"), *words)
+    assert refused.code == 2 and "'typo'" in refused.err and "--allow-loss" in refused.err
+    messages = run("export", str(tmp_path / "out"), *words, "--allow-loss").err
     assert "n:int64" in messages and "'typo'" in messages and "'mixed'" in messages and "'n'" not in messages
     assert pq.read_table(tmp_path / "out").sort_by("_key")["mixed"].to_pylist() == ["1", '"x"']
 
