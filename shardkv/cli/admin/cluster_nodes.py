@@ -323,11 +323,15 @@ def _remove_together(
 
 def after_removal(admin: Admin, names: Collection[str]) -> str:
     """Return a line for each removed node, with what is left to do."""
+    status = admin.status()
+    stopped = " and was stopped. You can"
+    if status.lacks_launcher:
+        stopped = ", but no launcher runs to stop it. Run `shardkv cluster restart launcher`, then"
     return "\n".join(
         f"{node.name} is empty. Stop it{' on ' + node.host if node.host else ''}, and delete its data directory."
         if node.started_by == "operator"
-        else f"{node.name} is empty and was stopped. You can delete its data directory."
-        for node in admin.nodes()
+        else f"{node.name} is empty{stopped} delete its data directory."
+        for node in status.nodes
         if node.name in names
     )
 

@@ -132,6 +132,7 @@ def test_no_node_is_added_without_a_launcher(world, admin, cluster):
         assert "cluster restart launcher" in cluster(*command, code=3).err
     cluster("add-node", "--name", "node-2")
     assert members(admin) == serving(1, 2)
+    assert "node-2 is empty, but no launcher runs to stop it" in cluster("resize", "1", "--yes").text
 
 
 @pytest.mark.long
