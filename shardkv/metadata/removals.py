@@ -1,16 +1,16 @@
 """Remembers what admin commands have removed, so that a repeated command differs from one with a misspelled name.
 
-Each removal has an entry `removals/DIGEST`, whose value is the msgpack map `{"format": 1}`. The digest is the first 16
-hexadecimal digits of the SHA-256 of the JSON list of its command and its IDENTITY. Every client may read the entries,
-so they name nothing.
+Each removal has an entry `removals/DIGEST`, whose value is the msgpack map `{"format": 1}`. The digest is the 64-bit
+XXH3, in hexadecimal, of the JSON list of its command and its IDENTITY. Every client may read the entries, so they name
+nothing.
 
 Invariant: an entry only adds `was_removed` to the detail of a refusal. Without it, a repeated command fails.
 """
 
-import hashlib
 from typing import Any
 
 import msgspec
+from xxhash import xxh3_64_hexdigest
 
 from shardkv.control.commands.commands import AdminCommand, CommandResult
 from shardkv.control.state.cluster_state import ClusterState
@@ -32,7 +32,7 @@ def remembered(view: StoreView, verb: str, command: AdminCommand) -> AdminComman
 
     def remove(cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
         identity = msgspec.json.encode([verb, *map(arguments.get, IDENTITY)], enc_hook=repr)
-        key = REMOVALS + hashlib.sha256(identity).hexdigest()[:16]
+        key = REMOVALS + xxh3_64_hexdigest(identity)
         keys = [entry.key for entry in view.entries(REMOVALS)]
         try:
             txn, reply = command(cluster, arguments, wall_ms)

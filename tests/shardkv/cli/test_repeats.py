@@ -265,6 +265,6 @@ def test_the_latest_removals_are_remembered_in_a_fixed_format():
 
     existing.update(names := ["shop", *map(str, range(removals.KEPT))])
     remove("shop")
-    assert stored == {"removals/b3c62640936c0d54": msgspec.msgpack.encode({"format": 1})}
+    assert stored == {"removals/31e1175b22557bca": msgspec.msgpack.encode({"format": 1})}
     assert [remove(name) for name in names] == [True, *[None] * removals.KEPT]
     assert len(stored) == removals.KEPT and [remove(name) for name in names[:2]] == [False, True]
