@@ -81,11 +81,13 @@ def check_delete(db: RawStore, span: Span, *, repairs: bool) -> list[KeyOwner]:
             if owner.can_repair(span) and (repairs or not owner.needs_repair):
                 due += [owner] * any(overlap(span, each) for each in owner.spans)
             elif owner.has_keys(db, [span]) and owner.has_keys(db, outside(owner.whole, span)):
-                way = "delete-range also deletes their index entries." if owner.can_repair(span) else kind.HOW_TO_DELETE
+                with_entries = "Use `delete-range`, which also deletes their index entries."
+                way = with_entries if owner.can_repair(span) else kind.HOW_TO_DELETE
+                whole = key_option("--prefix", prefix)
                 raise InvalidArgument(
                     f"The range has only some keys of {owner}, and deleting them would break it.",
                     detail={kind.KIND: owner.name},
-                    hint=f"Nothing was deleted. {way} To delete all of it, pass `{key_option('--prefix', prefix)}`.",
+                    hint=f"Nothing was deleted. {way} To delete all of it, pass only `{whole}`.",
                 )
     return due
 

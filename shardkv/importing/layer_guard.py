@@ -67,8 +67,8 @@ def _refusal(part: InputPart, line: int | None, key: bytes, owner: KeyOwner, key
     return InvalidArgument(
         f"{place}: the key {printable(key[:200])} belongs to {owner}, which exists. Plain writes would break it.",
         detail={owner.KIND: owner.name},
-        hint=f"{records}To replace the {owner.KIND}, first run `{delete}`. If an import of these files has begun it, "
-        "pass --resume.",
+        hint=f"{records}To keep both, import into another --keyspace. To replace the {owner.KIND}, first run "
+        f"`{delete}`. If an import of these files has begun it, pass --resume.",
     )
 
 

@@ -119,7 +119,11 @@ class RecordLoader:
         fields |= given
         for name in batch.lacked:
             if fields.keys().isdisjoint(self._synonyms.get(name, (name,))):
-                hint = "Give it a value. No stored record has one, and the table's record type has no default for it."
+                hint = (
+                    "The table has no record with this key. Correct the key, or add the field to create a record."
+                    if old_data is None and not batch.is_whole
+                    else "Give it a value, since the table's record type has no default for it."
+                )
                 raise self._part.bad(batch.lines[at], f"it has no value for the field {name}", hint)
         return msgspec.json.encode(fields)
 

@@ -6,7 +6,7 @@ import json
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, make_dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -145,7 +145,8 @@ def test_every_tool_refuses_to_break_a_layer(shop, monkeypatch):
             assert tool() == 2 and f"the {kind} '" in shop.said, (number, shop.said)
             assert shop.rows() == before
     assert shop("import", "rows.jsonl", "--bulk") == 2 and shop.rows() == before
-    assert shop("drop-range", "--prefix", "users:ann#", "--yes") == 2 and "delete-range" in shop.said
+    assert shop("drop-range", "--prefix", "users:ann#", "--yes") == 2 and "Use `delete-range`" in shop.said
+    assert shop("delete-range", "--prefix", WHOLE["queue"], "--limit", 2, "--yes") == 2 and "pass only" in shop.said
 
 
 @pytest.mark.parametrize("delete", ["delete-range", pytest.param("drop-range", marks=LONG)])
@@ -177,12 +178,30 @@ def test_deleted_records_take_their_index_entries_along(shop):
     assert shop.users.index("city").count("Bern") == 1
 
 
+@pytest.mark.parametrize(
+    ("tenant", "other", "tag", "prefix"),
+    [
+        ("ann", "anna", False, "orders:ann#"),
+        ("Ann Lee", "Ann", False, "orders:Ann%20Lee#"),
+        (42, 420, False, "orders:b42#"),
+        ("ann", "anna", True, "orders:{ann#}"),
+    ],
+)
+def test_the_prefixes_in_the_manual_select_one_tenant(empty, tenant, other, tag, prefix):
+    order = make_dataclass("Order", [("tenant", type(tenant)), ("number", int)])
+    orders = empty.db.table(Table("orders", order, key=("tenant", "number"), tag=tag))
+    orders.put_many([order(tenant, 1), order(other, 1)])
+    assert empty("delete-range", "--prefix", prefix, "--yes") == 0
+    assert [*orders.scan()] == [order(other, 1)]
+
+
 def test_a_file_is_refused_before_its_first_row_and_a_pipe_before_the_first_of_the_layer(shop, monkeypatch):
     monkeypatch.setattr("shardkv.importing.parts.BATCH_ROWS", 2)
     before = shop.rows()
     plain = {b"new:%d" % number: b"" for number in range(4)}
     path = write_rows("rows.jsonl", plain | dict.fromkeys(shop.rows("users:ann#"), b"{}"))
     assert shop("import", path) == 2 and "line 5" in shop.said and shop.rows() == before
+    assert shop.said.index("another --keyspace") < shop.said.index("delete-range"), "the safe way comes first"
     assert import_pipe(shop, path, monkeypatch) == 2 and shop.rows() == before | plain
 
 

@@ -401,7 +401,8 @@ def test_some_columns_keep_the_other_fields_and_the_expiry(db, products, command
     succeeded(imported([{"id": -1, "stock": 1}, {"id": 2, "stock": 2}]))
     assert [*products.scan()][:2] == [dataclasses.replace(STORED[at], stock=at + 1) for at in range(2)]
     assert expiries(db, "products")[0] == pytest.approx(YEAR_2100, abs=30)
-    assert re.search("(line|row) .: it has no value for the field name", refused(imported([{"id": 2}, {"id": 4}])))
+    error = refused(imported([{"id": 2}, {"id": 4}]))
+    assert re.search("(line|row) .: it has no value for the field name. The table has no record with this key", error)
     succeeded(imported([{"id": -1, "name": "a"}, {"id": 4, "name": "b"}], "--replace"))
     assert (products.get(-1), products.get(4)) == (Product(-1, "a"), Product(4, "b"))
     assert expiries(db, "products")[0] == float("inf") and products.verify().ok
