@@ -160,7 +160,7 @@ class Archive(OperatingSolo):
         with self._uploading():
             try:
                 backup = self.admin.create_backup(PATH, **options, **self._key)
-            except errors.StorageError:  # its last upload may have arrived
+            except errors.ShardKVError:  # its last upload may have arrived, or it has only failed for a cache
                 self._completed_ms |= {
                     each.id: 1000 * time.time() for each in self._backups() if each.taken_ms > started_ms
                 }
