@@ -61,7 +61,11 @@ def _look_up(local: Any, remote: Any) -> int | None:
         return from_processes(local, remote)
     try:
         state, account, inode = _from_sock_diag(local, remote)
-    except OSError:  # as under gVisor, or in a service that may not open netlink sockets
+    except OSError:
+        with suppress(OSError):
+            _from_sock_diag(remote, local)
+            return None  # it finds our own end, so the other one is gone, or on another machine
+        # Under gVisor, or in a service that may not open netlink sockets. This takes milliseconds.
         state, account, inode = _from_socket_table(local, remote)
     if state == _TCP_LISTEN:  # without a match, sock_diag reports a listener on that port
         return None

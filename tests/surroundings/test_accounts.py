@@ -116,6 +116,12 @@ def test_a_lookup_receives_one_socket_however_many_are_open(monkeypatch):
     assert len(sizes) == 100 and max(sizes) < 256
 
 
+def test_a_peer_that_this_machine_lacks_needs_no_list_of_all_sockets(monkeypatch):
+    monkeypatch.setattr(accounts, "_from_socket_table", lambda *_: pytest.fail("That stalls the event loop."))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert account_at(("127.0.0.1", 1), listener.getsockname()) is None
+
+
 def test_a_kernel_without_any_lookup_gives_no_account(monkeypatch, tmp_path):
     with connected() as (_, accepted):
         monkeypatch.setattr(socket, "socket", Mock(side_effect=OSError))
