@@ -6,9 +6,11 @@ instead, until it has seen times of the kind that it uses.
 Invariant: this adds nothing to what a transaction has read.
 """
 
-from collections.abc import Iterable, Sequence
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 from shardkv.errors import AuthError, ShardKVError
@@ -30,6 +32,7 @@ class _StoredZones:
     """Whether the times of the last sample had a zone."""
     misses: int = 0
     """The samples of lookups and writes that have failed or were skipped, in a row."""
+    sampling: asyncio.Task[None] | None = None  # asyncio only
 
 
 class _ZonesByField(dict[object, _StoredZones]):
@@ -59,7 +62,9 @@ async def check_zones(
                 with suppress(AuthError):  # its grant may cover only some of the times
                     stored.zones = await _sample(store, field, field.ranges_around(keys)[:1], {})
             else:
-                await _try_sample(store, field, keys, stored)
+                sample = partial(_try_sample, store, field, keys, stored)
+                sample = partial(_shared, stored, sample)  # asyncio only
+                await sample()
         if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
             raise field.mismatch(table.name, given, zones)
 
@@ -67,6 +72,14 @@ async def check_zones(
 def _agree(given: set[bool], stored: frozenset[bool] | set[bool], use: TimeUse) -> bool:
     """A field that has both kinds takes only new times with a zone, and answers no query."""
     return len(given) == 1 and (given == stored or (use == "write" and given == {True} and True in stored))
+
+
+async def _shared(stored: _StoredZones, sample: Callable[[], Coroutine[Any, Any, None]]) -> None:  # asyncio only
+    """Join the sample that is under way. With one each, those of a crowd would time out."""  # asyncio only
+    loop, task = asyncio.get_running_loop(), stored.sampling  # asyncio only
+    if task is None or task.done() or task.get_loop() is not loop:  # asyncio only
+        task = stored.sampling = loop.create_task(sample())  # asyncio only
+    await asyncio.shield(task)  # asyncio only
 
 
 async def _try_sample(store: AsyncRawStore, field: TimeField, keys: list[bytes], stored: _StoredZones) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 from shardkv.errors import AuthError, ShardKVError
@@ -53,7 +54,8 @@ def check_zones(
                 with suppress(AuthError):  # its grant may cover only some of the times
                     stored.zones = _sample(store, field, field.ranges_around(keys)[:1], {})
             else:
-                _try_sample(store, field, keys, stored)
+                sample = partial(_try_sample, store, field, keys, stored)
+                sample()
         if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
             raise field.mismatch(table.name, given, zones)
 

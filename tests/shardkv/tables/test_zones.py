@@ -1,12 +1,14 @@
 """Times with and without a zone never meet in a key or an index."""
 
+import asyncio
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from shardkv import Client, InvalidArgument, Table
+from shardkv import AsyncClient, Client, InvalidArgument, Table
 from shardkv.errors import ShardUnavailable
+from shardkv.tables.aio import zones
 from shardkv_node.engine import Engine
 
 NAIVE = datetime(2027, 1, 31)
@@ -75,6 +77,25 @@ def test_the_times_of_another_program_count_even_if_the_query_finds_none(options
         db.table(visits()).put(Visit("ann", AWARE))
     with Client(**options, timeout=60) as db, db.transaction() as tx, pytest.raises(InvalidArgument, match="zone"):
         tx.table(visits()).index("at").count(start=NAIVE + LATER)
+
+
+@pytest.mark.parametrize("at", [AWARE, NAIVE])
+async def test_a_crowd_of_first_puts_shares_its_sample(options, monkeypatch, at):
+    """With a sample each, they would time out, and let the puts pass."""
+
+    def counted(*arguments, sample=zones._sample):
+        samples.append(arguments)
+        return sample(*arguments)
+
+    samples = []
+    async with AsyncClient(**options, timeout=60) as db:
+        table = db.table(visits())
+        await table.put(Visit("ann", AWARE - LATER))
+        monkeypatch.setattr(zones, "_sample", counted)
+        puts = (table.put(Visit(str(number), at + LATER * number)) for number in range(50))
+        results = await asyncio.gather(*puts, return_exceptions=True)
+    assert sum(isinstance(each, InvalidArgument) for each in results) == 50 * (at is NAIVE)
+    assert at is NAIVE or len(samples) == 1
 
 
 def with_zone(visit):
