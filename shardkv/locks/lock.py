@@ -264,8 +264,8 @@ class _Lock[Store: _Store[Any, Any, Any]]:
         return held.is_wanted and held.until - time.monotonic() < self.ttl * 0.7
 
     def _extension_timeout(self) -> dict[str, Any]:
-        """It ends before an extension without a reply expires. It is fixed, so that extensions share their windows."""
-        return {"timeout": min(self.ttl * 2 / 3, EXTEND_TIMEOUT_S)} if context_of(self._store).takes_timeouts else {}
+        """It leaves time for another try before `check` fails. It is fixed, so extensions share their windows."""
+        return {"timeout": min(self.ttl / 2, EXTEND_TIMEOUT_S)} if context_of(self._store).takes_timeouts else {}
 
     @contextmanager
     def _in_background(self, held: _Acquisition) -> Iterator[None]:

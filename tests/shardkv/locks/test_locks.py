@@ -8,6 +8,7 @@ import pickle
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from types import SimpleNamespace
@@ -372,6 +373,23 @@ def test_a_holder_does_not_take_the_extension_of_its_successor_for_its_own(db, m
     with pytest.raises(LockLost):
         NEXT_STEPS[step](db, lock)
     successor.release()
+
+
+@pytest.mark.long
+def test_an_extension_without_a_reply_is_repeated_before_a_check_fails(shared_cluster, monkeypatch):
+    def time_out_once(*arguments, timeout, **options):
+        monkeypatch.undo()
+        ends_at = time.monotonic() + timeout
+        db.put(*arguments, **options)
+        time.sleep(max(0, ends_at - time.monotonic()))
+        raise OutcomeUnknown("The reply is lost.")
+
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1)) as db, db.lock("l", ttl=9) as lock:
+        monkeypatch.setattr(db, "put", time_out_once)
+        end = time.monotonic() + lock.ttl + 1
+        while time.monotonic() < end:
+            lock.check()
+            time.sleep(0.02)  # the holder's work
 
 
 def test_an_extension_without_a_reply_may_have_shortened_the_lock(db, monkeypatch):
