@@ -207,7 +207,11 @@ class _DefaultCluster:
             for name in CLUSTER_VARIABLES:
                 self._patch.delenv(name, raising=False)
             self._patch.setenv(ROUTER_VARIABLE, self._urls[-1])
-            self._patch.setattr(shardkv.client.core.cluster_bond.ClusterBond, "is_in_test", True)
+            bonds = shardkv.client.core.cluster_bond.ClusterBond
+            self._patch.setattr(bonds, "is_in_test", True)
+            for bond in bonds.with_real_default:
+                if bond.cluster_id is not None:
+                    bond.left.add(bond.cluster_id)  # so it gives up its connections
 
 
 _DEFAULT_CLUSTER = _DefaultCluster()

@@ -101,7 +101,9 @@ import pytest
 from shardkv import Client, ClusterMismatch
 
 REAL = os.environ["SHARDKV_ROUTER"]
-at_import = Client()
+at_import, connected = Client(), Client()
+for _ in range(200):  # it also connects to the nodes
+    connected.get("key")
 
 @pytest.fixture(scope="class")
 def catalog(shardkv_cluster_factory):
@@ -116,8 +118,9 @@ class TestInside:
         assert shardkv_cluster.client().count() == 2
         with Client(REAL) as db:
             assert db.get("key") == b"real"
-        with pytest.raises(ClusterMismatch, match="created before the test"):
-            at_import.delete("key")
+        for early in at_import, connected:
+            with pytest.raises(ClusterMismatch, match="created before the test"):
+                early.delete("key")
 
     def test_the_wider_block_applies_again(self, catalog):
         with Client() as db:
@@ -125,8 +128,8 @@ class TestInside:
 
 def test_outside():
     assert os.environ["SHARDKV_ROUTER"] == REAL and os.environ["SHARDKV_CLUSTER_ID"]
-    with at_import:
-        assert at_import.count() == 1
+    with at_import, connected:
+        assert at_import.count() == connected.count() == 1
 """
 
 

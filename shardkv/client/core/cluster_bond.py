@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterable, Mapping
 from math import inf
 from typing import Any, ClassVar
+from weakref import WeakSet
 
 from shardkv.base.backoff import backoff_s
 from shardkv.errors import ClusterMismatch, RouterUnavailable, UnavailableError
@@ -41,8 +42,8 @@ class ClusterBond:
 
     is_in_test: ClassVar[bool] = False
     """Set by the pytest plugin while its cluster is the default one."""
-    has_real_default = False
-    """Whether the client got no address, outside such a test. It must not connect during one."""
+    with_real_default: ClassVar[WeakSet[ClusterBond]] = WeakSet()
+    """Those of the clients that got no address, outside such a test. They must not use their cluster during one."""
 
     def __init__(self, cluster_id: str | None = None, *, stays: bool = False, folder: ClusterFolder | None = None):
         self.cluster_id = cluster_id
@@ -73,7 +74,7 @@ class ClusterBond:
         Raises UnavailableError if it should skip the address, and ClusterMismatch if no other is left to try.
         """
         where = format_address(*address)
-        if self.has_real_default and self.is_in_test:
+        if self.is_in_test and self in self.with_real_default:
             raise ClusterMismatch(
                 f"This client was created before the test, so it would use {where} instead of the test's cluster.",
                 hint="Create it during the test, or replace it with shardkv_cluster.client().",

@@ -126,7 +126,8 @@ def to_target(
         cluster_id = url.get("cluster_id") or (selecting_variable(ID_VARIABLE) if applies else None)
     folder = None if data_dir is None else ClusterFolder(data_dir)
     bond = ClusterBond(_to_cluster_id(cluster_id), stays=cluster_id is not None, folder=folder)
-    bond.has_real_default = is_default and not bond.is_in_test
+    if is_default and not bond.is_in_test:
+        bond.with_real_default.add(bond)
     login, client_name = _to_login(user, password), url.get("client_name", "")
     me = Identity("client", "python", tls=tls, login=login, bond=bond, client_name=client_name)
     options = {name: url[name] for name in URL_OPTIONS if name in url}
