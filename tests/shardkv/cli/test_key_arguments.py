@@ -138,7 +138,8 @@ def test_advice_runs_as_printed(run, router, key):
 @pytest.mark.long
 def test_commands_for_clusters_and_files_take_binary_keys(run, shared_cluster, tmp_path, monkeypatch):
     def ok(*words):
-        done = run("--router", shared_cluster.address, "--keyspace", name, *words, "--timeout", "60")
+        keyspace = () if words[0] in ("keyspace", "shard") else ("--keyspace", name)
+        done = run("--router", shared_cluster.address, *keyspace, *words, "--timeout", "60")
         assert done.code == 0, done.err
         return done
 

@@ -249,7 +249,8 @@ def test_writes_are_stopped_and_resumed_by_hand(s, capsys):
     with pytest.raises(ReadOnly, match="resume-writes"):
         s.east.db.put("second", "2")
     assert command(s.east, "resume-writes", "--json") == 0
-    assert json.loads(capsys.readouterr().out) == {"cluster_id": s.east.id, "is_changed": True, "warnings": []}
+    expected = {"cluster_id": s.east.id, "is_changed": True, "warnings": [], "problems": []}
+    assert json.loads(capsys.readouterr().out) == expected
     assert s.east.db.incr("first") == 2
 
 
