@@ -39,7 +39,8 @@ def prometheus(directory, configuration):
     (directory / "prometheus.yml").write_text(
         f"global: {{scrape_interval: 8s, evaluation_interval: 5s}}\n{configuration}"
     )
-    with subprocess.Popen(["prometheus", f"--web.listen-address={PROMETHEUS}"], cwd=directory) as process:
+    options = "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={PROMETHEUS}"
+    with subprocess.Popen(["prometheus", *options], cwd=directory) as process:
         try:
             yield query
         finally:

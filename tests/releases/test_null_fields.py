@@ -24,10 +24,6 @@ print(json.dumps([
     for name, default in zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__)) if default is None
 ]))
 """
-HANDLED = {
-    ("Replicated", "unquiet"),  # a follower always sets it
-    ("ProcessesFile", "start"),  # `read_state` drops the null
-}
 
 
 def todays_structs():
@@ -45,8 +41,8 @@ def test_a_field_that_may_be_null_stays_so():
     assert len(fields) > 100
     structs, refusing = todays_structs(), set()
     assert sum(name in structs for _, name, _ in fields) > 0.9 * len(fields)
-    for module, name, field in fields:
-        if module.endswith("wire_v1") or not (kind := structs.get(name)):
+    for _, name, field in fields:
+        if not (kind := structs.get(name)):
             continue
         for each in msgspec.structs.fields(kind):
             if each.name == field:
@@ -54,4 +50,4 @@ def test_a_field_that_may_be_null_stays_so():
                     msgspec.convert(None, each.type)
                 except msgspec.ValidationError:
                     refusing.add((name, field))
-    assert refusing == HANDLED
+    assert not refusing

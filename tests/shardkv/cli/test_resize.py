@@ -155,7 +155,8 @@ def test_progress_never_runs_backward_after_a_load_into_a_range_keyspace(tmp_pat
             for batch in range(100):
                 db.put_many({b"%05d" % (batch + 100 * row): os.urandom(10_000) for row in range(100)})
         states = [*admin.watch_resize(3, rate_bytes_s=16_000_000)]
-        moved_bytes = sum(shard.bytes or 0 for shard in admin.shards() if shard.node == "node-3")
+        until(lambda: all(shard.bytes for shard in admin.shards()))  # the node has yet to report its last one
+        moved_bytes = sum(shard.bytes for shard in admin.shards() if shard.node == "node-3")
     for seen in (states, [each.jobs[0] for each in states]):
         for a, b in pairwise(seen):
             assert a.bytes_total <= b.bytes_total and a.bytes_done * b.bytes_total <= b.bytes_done * a.bytes_total
