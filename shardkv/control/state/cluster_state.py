@@ -197,11 +197,12 @@ class ClusterState:
 
     def measurement_of(self, shard: ShardDocument) -> ShardReport:
         """Return the last report of a shard by any node. Until there is one, estimate its size from its parent's."""
-        if report := self.report_of(shard) or self.last_measured.get(shard.id):
+        report = self.report_of(shard) or self.last_measured.get(shard.id)
+        if report and (report.bytes or report.stored_bytes is not None):  # a node lists a shard before it measures it
             return report
         parent = self.last_measured.get(shard.parents[0]) if shard.parents else None
         if parent is None:
-            return ShardReport(shard.id, 0)
+            return report or ShardReport(shard.id, 0)
         start, middle, stop = shard.start, parent.middle, shard.stop
         # The job knows where it has split. The parent's last report lacks its tail if that followed a flush.
         at_tail = any("tail" in job.args and job.args["shard"] == parent.shard for job in self.topology.jobs.values())

@@ -6,6 +6,7 @@ import pytest
 from shardkv.base.sizing import SPLIT_NODE_PARTS
 from shardkv.control.balance.split_merge import AutoSplitMerge
 from shardkv.control.commands.commands import change_settings
+from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.control.state.keyspaces import place_piece
 from shardkv.control.state.shard_sizes import shard_sizes
@@ -82,3 +83,12 @@ def test_a_grown_shard_is_split_only_if_the_disk_has_room(free_bytes, splits):
     report = msgspec.structs.replace(cluster.last_reports["n1"].report, free_bytes=free_bytes)
     cluster.last_reports["n1"] = LastReport(report, 0)
     assert (AutoSplitMerge().txn(cluster, 0) is not None) == splits
+
+
+@pytest.mark.parametrize(("stored_bytes", "expected"), [(None, 500), (0, 0)], ids=["not measured yet", "empty"])
+def test_a_half_has_its_share_of_the_parent_until_its_node_has_measured_it(stored_bytes, expected):
+    book, _ = cluster_of(0, shards=1)
+    [parent] = book.topology.shards.values()
+    half = msgspec.structs.replace(parent, id=parent.id + 1, parents=[parent.id])
+    reports = {parent.id: ShardReport(parent.id, 1000), half.id: ShardReport(half.id, 0, stored_bytes=stored_bytes)}
+    assert ClusterState(book.topology, {}, 0, reports).measurement_of(half).bytes == expected
