@@ -40,10 +40,15 @@ def test_a_single_column_is_numbered_but_not_several_files(importer):
     assert importer.rows() == {"1": {"word": "a"}}
 
 
-@pytest.mark.parametrize("text", ["message\nstarted\nstopped; by ann\n", ",n\na,1\nb,2\n"], ids=range(2))
-def test_no_row_is_skipped_as_a_title_without_a_column_that_shows_the_header(importer, text):
+def test_no_row_is_skipped_as_a_title_without_a_column_that_shows_the_header(importer):
+    text = "message\nstarted\nstopped; by ann\n"
     assert "--header-line" in importer.refused(write("a.csv", text), *KEY) and not importer.rows()
     assert importer("a.csv", *KEY, "--header-line", 1)["imported"] == 2
+
+
+def test_a_header_of_an_unnamed_and_a_named_column_is_no_title(importer):
+    importer(write("a.csv", ",n\na,1\nb,2\n"), *KEY)
+    assert [row["column_1"] for row in importer.rows().values()] == ["a", "b"]
     assert importer(write("a.csv", "sep=;\n\nword;n\na;1\n"), *KEY)["imported"] == 1
 
 
