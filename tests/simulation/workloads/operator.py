@@ -89,6 +89,10 @@ class Operator:
             problem = " ".join(each.text for each in status.remedies if each.steps and self._counts(each))
         except errors.DeadlineExceeded as error:
             problem, status = error.message, None
+        except errors.UnavailableError as error:
+            if "findings" not in error.detail:  # with them, it reports a failed removal
+                raise
+            problem, status = error.message, None
         try:
             return problem, [*refusals, *(status or self._admin.status()).remedies]
         except (errors.UnavailableError, errors.DeadlineExceeded) as error:
