@@ -19,6 +19,8 @@ class JsonOutput:
         """Whether the command line has --json."""
         self.is_stream = False
         """Whether the command prints results as it runs, rather than one at its end."""
+        self.is_answer = False
+        """Whether exit code 1 only says that a key or job does not exist, which the result shows."""
         self._held: list[Any] = []
         self._error: dict[str, Any] | None = None
 
@@ -33,8 +35,8 @@ class JsonOutput:
         self._error = {"code": code, "message": message, "hint": hint, "detail": detail or {}}
 
     def finish(self, exit_code: int) -> None:
-        """Print what is left. Exit code 1 with a result is an answer, such as that a key does not exist."""
-        if exit_code > 1 and self._held and self._error is None:
+        """Print what is left, with an error unless the command has succeeded or answered."""
+        if exit_code and self._error is None and not (self.is_answer and exit_code == 1):
             self.fail("incomplete", "The command has not fully succeeded.", "See the other fields, and standard error.")
         if exit_code and self.is_wanted and self._error is not None:
             fields = self._held.pop() if self._held and isinstance(self._held[-1], dict) else {}

@@ -93,9 +93,6 @@ class Report:
     """Nodes that cannot start, because they have run on a later state of their directory."""
     kept_is_unreadable: bool = False
 
-    def as_json(self) -> str:
-        return msgspec.json.encode(self).decode()
-
     def as_text(self) -> str:
         lines = [
             f"The metadata store of cluster {self.cluster_id} is made again from {', '.join(self.nodes)}: "

@@ -12,6 +12,7 @@ import click
 lazy import msgspec
 
 from shardkv.base.units import counted
+from shardkv.cli.json_output import current_output
 lazy from shardkv_node.engine.files.vfs import OsVfs
 lazy from shardkv_node.engine.manifest.identity import read_identity
 lazy from shardkv_node.engine.tables.format import FORMAT_VERSION
@@ -104,7 +105,7 @@ def verify(path: str, as_json: bool) -> int:
     else:
         report = verify_file(vfs, kind, found)
     if as_json:
-        click.echo(_json({"path": found, **asdict(report)}))
+        current_output().add(msgspec.to_builtins({"path": found, **asdict(report)}))
     else:
         for note in report.notes:
             click.echo(f"Note: {note}")
@@ -192,7 +193,7 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
         "warnings": report.warnings,
     }
     if as_json:
-        click.echo(_json(facts))
+        current_output().add(msgspec.to_builtins(facts))
     else:
         for loss in report.losses:
             click.echo(f"Damaged: {loss}")

@@ -1,6 +1,7 @@
 """`shardkv meta`: runs a single metadata process, for example with systemd, or rebuilds its store."""
 
 import os
+from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 import click
 
 from shardkv.base.paths import expand_home
-from shardkv.cli.options import expected_router_option, json_option, shape_options, wants_json
+from shardkv.cli.options import expected_router_option, json_option, shape_options, show
 from shardkv.cli.progress import message_when_slow
 from shardkv.servers.server_command import config_option, run_server, server_options
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
@@ -81,7 +82,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
             "shardkv_node.offline.meta_rebuild"
         )  # by name: this package must not import the node
         report = rebuilding.rebuild(directory, accepted, store=store, metadata=load_config(config_file).metadata)
-    click.echo(report.as_json() if wants_json() else report.as_text())
+    show(asdict(report), report.as_text())
     return 1 if report.missing or report.kept_is_unreadable else 0
 
 

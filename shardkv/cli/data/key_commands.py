@@ -131,6 +131,7 @@ def delete(target: ClientOptions, keys: tuple[bytes, ...]) -> int:
     announce(target, f"Deleting {counted(count, 'key')} in")
     with target.client() as db:
         existed = int(db.delete(keys[0])) if count == 1 else db.delete_many(keys)
+    current_output().is_answer = True
     if existed == count or wants_json():
         show({"deleted": existed}, "ok" if in_shell() else None)
     elif count == 1:
@@ -298,6 +299,7 @@ def _report_existence(word: str, key: bytes, *, exists: bool) -> int:
     """Report whether the key exists: as JSON, as `word` in the shell, and always by the returned exit code."""
     if not exists and not wants_json():
         return not_found(key)
+    current_output().is_answer = True
     show({"exists": exists}, word if in_shell() else None)
     return 0 if exists else NOT_FOUND
 

@@ -18,6 +18,7 @@ from shardkv.cli.data.job_texts import (
     payload_as_fields,
 )
 from shardkv.cli.data.queue_worker import work
+from shardkv.cli.json_output import current_output
 from shardkv.cli.key_arguments import TEXT_KEY, key_options
 from shardkv.cli.options import (
     SECONDS,
@@ -173,6 +174,7 @@ def find(target: ClientOptions, name: str, id: str) -> int:
     with target.client() as db:
         job = db.queue(name).find(id)
     if job is None:
+        current_output().is_answer = True
         show({"job": None})
         echo(f"The queue {name!r} has no job {id}.", err=True)
         return NOT_FOUND

@@ -67,7 +67,7 @@ def scan(
     show_cursor: bool,
     partial: bool,
     **options: Any,
-) -> None:
+) -> int:
     """List the keys from START up to, but not including, STOP in key order. Each line is a key, a tab and a value.
 
     Unprintable bytes are escaped. To pass such a key to a command, add --escaped. --json preserves all bytes, as
@@ -110,8 +110,7 @@ def scan(
         click.echo(f"cursor: {rows.cursor or 'none, this was the last page'}", err=True)
     for shard in rows.missing:
         click.echo(_missing_line(shard), err=True)
-    if rows.missing:
-        sys.exit(1)
+    return 1 if rows.missing else 0
 
 
 def _note_pattern(start: bytes, stop: bytes | None) -> None:

@@ -9,6 +9,7 @@ import pytest
 from shardkv import Admin, Client, ConditionFailed
 from shardkv.admin import Job
 from shardkv.cli.options import show
+from shardkv_node.engine import Engine
 from tests.shardkv.cli.command_tree import commands
 
 WITH_JSON = [(name, command) for name, command in commands() if any("--json" in each.opts for each in command.params)]
@@ -87,11 +88,22 @@ def test_a_job_that_did_not_finish_keeps_its_fields_beside_the_error(run, router
     assert error_of(done)["code"] == f"job_{state}" and "The disk is full." in error_of(done)["message"]
 
 
-def test_a_partial_result_gets_an_error(run, monkeypatch):
+@pytest.mark.parametrize("code", [1, 3])
+def test_a_partial_result_gets_an_error(run, monkeypatch, code):
     command = dict(WITH_JSON)["cluster compact"]
-    monkeypatch.setattr(command, "callback", lambda **_: show({"nodes": []}) or 3)
+    monkeypatch.setattr(command, "callback", lambda **_: show({"nodes": []}) or code)
     done = run("cluster", "compact", "--json")
-    assert (done.code, json.loads(done.out)["nodes"], error_of(done)["code"]) == (3, [], "incomplete")
+    assert (done.code, json.loads(done.out)["nodes"], error_of(done)["code"]) == (code, [], "incomplete")
+
+
+def test_a_damaged_store_has_an_error_beside_its_report(run, tmp_path):
+    with Engine.open(tmp_path / "store") as db:
+        db.put("k", b"v" * 1000)
+        db.flush()
+    [table] = (tmp_path / "store").rglob("*.sst")
+    table.write_bytes(b"\xff" * 20 + table.read_bytes()[20:])
+    done = run("store", "verify", str(tmp_path / "store"), "--json")
+    assert (done.code, error_of(done)["code"]) == (1, "incomplete") and json.loads(done.out)["problems"]
 
 
 def test_a_status_that_is_not_serving_has_an_error(run, monkeypatch):

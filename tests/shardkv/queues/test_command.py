@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 import tracemalloc
+from unittest.mock import ANY
 
 import pytest
 
@@ -75,7 +76,7 @@ def test_dead_letters_are_retried_and_purged(queue_command, ids, connect):
         assert queue_command(*refused).code == 2
     assert queue_command("retry", NAME, ids[0]).text == "Retried 1 dead letter.\n"
     again = queue_command("retry", NAME, ids[0], ids[1], "--json")
-    assert (again.code, json.loads(again.out)) == (1, {"retried": 1})
+    assert (again.code, json.loads(again.out)) == (1, {"retried": 1, "error": ANY})
     assert queue_command("show", NAME, ids[0]).code == 1
     assert queue_command("purge-dead", NAME, "--all", "--yes").text == "Purged 1 dead letter.\n"
     assert connect().queue(NAME).counts()[1:5] == (4, 4, 1, 0)
@@ -151,7 +152,7 @@ def test_a_running_job_is_cancelled_only_on_request(queue_command, connect):
     job = queue.take(lease=600)
     assert queue_command("cancel", NAME, waiting, "7").code == 2
     done = queue_command("cancel", NAME, running, waiting, waiting, "0" * 24, "--json")
-    assert json.loads(done.out) == {"cancelled": 1, "running": [running], "not_found": ["0" * 24]}
+    assert json.loads(done.out) == {"cancelled": 1, "running": [running], "not_found": ["0" * 24], "error": ANY}
     assert (done.code, "--running" in done.err) == (1, True)
     done = queue_command("cancel", NAME, running, "--running")
     assert (done.code, done.text) == (0, "Cancelled 1 job.\n")

@@ -395,7 +395,7 @@ class Cluster:
             self.metadata_lost = False
             self.history.allow_revivals(known_revision)
             self.topology = Topology()
-            note(f"REBUILT {report.as_json()}")
+            note(f"REBUILT {report}")
             return report
         finally:
             for name in self.machines:
