@@ -15,6 +15,15 @@ def common_prefix(keys: list[bytes]) -> bytes:
     return first
 
 
+def separator(below: bytes, above: bytes) -> bytes:
+    """Return a shortest bound with `below` < bound <= `above`. Requires: `below` < `above`.
+
+    Users who may read no key see the bounds of shards. If more keys lie between these two, the result is also a
+    shortest bound between its own neighbors, since they have the same common prefix. So samples are enough.
+    """
+    return above[: len(common_prefix([below, above])) + 1]
+
+
 def next_prefix(prefix: bytes) -> bytes | None:
     """Return the smallest key above all keys that start with `prefix`, or None if there is none."""
     kept = prefix.rstrip(b"\xff")
