@@ -8,7 +8,7 @@ from shardkv.errors import InvalidRecord
 
 PROBLEMS_LISTED_MAX = 1000
 
-ProblemKind = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread"]
+ProblemKind = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread", "zones"]
 
 
 class TableProgress(NamedTuple):
@@ -33,7 +33,8 @@ class TableProblem(NamedTuple):
     kind: ProblemKind
     """An entry is missing, names no matching record, or does not expire with its record. Or a record has the unique
     values of another, or is not a valid record for its key. Only a put or delete of the record repairs those two.
-    misread: the program reads other indexed values than are stored, which `migrate` repairs."""
+    misread: the program reads other indexed values than are stored, which `migrate` repairs.
+    zones: a field of the key or of an index has times with and without a zone."""
     key: bytes
     """The stored key of the record or entry."""
     message: str

@@ -4,11 +4,14 @@ A time without a zone sorts as if it were in UTC. Among times with one, it would
 """
 
 import re
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
+from itertools import filterfalse
 from operator import itemgetter
 
 from shardkv.errors import InvalidArgument
 from shardkv.tables.definition import KeyField
+
+_FIELD_END = re.compile(rb"#}?")
 
 
 class TimeField:
@@ -17,7 +20,7 @@ class TimeField:
     def __init__(self, name: str, prefix: bytes, place: int, *, is_index: bool) -> None:
         self.name = name
         self.id = prefix, place
-        self._is_index = is_index
+        self.is_index = is_index
         self._all = prefix if is_index else prefix + b'"', prefix + b"\xff"  # the records follow the keys with "!"
         no_entry = b"" if is_index else b"(?!!)"
         before = rb"%s%s(?:[^#]*#){%d}[{}]?" % (re.escape(prefix), no_entry, place)
@@ -27,18 +30,24 @@ class TimeField:
         """Return whether the times in these keys or bounds have a zone. Ignores those that lack this field."""
         return {*map(bool, map(itemgetter(2), filter(None, map(self._match, keys))))}
 
+    def key_of_each_kind(self, keys: Iterable[bytes]) -> dict[bool, bytes]:
+        """Return one key for each result of `zones_in`."""
+        return {bool(each[2]): each.string for each in filter(None, map(self._match, keys))}
+
     def ranges_around(self, keys: Iterable[bytes]) -> list[tuple[bytes, bytes]]:
         """Return the range of all times that sort with the first one in `keys`, which must exist.
 
-        If other fields precede this one, the range of the whole key or index follows.
+        Wider ranges follow, each with one leading field less, up to the whole key or index.
         """
         before = next(filter(None, map(self._match, keys)))[1]
-        return [(before + b"0", before + b":"), *[self._all] * bool(self.id[1])]
+        leading = [before[: end.end()] for end in _FIELD_END.finditer(before, len(self.id[0]))]
+        wider = [(each, each + b"\xff") for each in reversed(leading[:-1])]
+        return [(before + b"0", before + b":"), *wider, *[self._all] * bool(leading)]
 
     def mismatch(self, table: str, given: Set[bool], stored: Set[bool]) -> InvalidArgument:
         """Return the error for a call whose times differ from each other, or from the stored ones."""
         problem = "has times with and without a zone"
-        remedy = "call migrate() with a function that adds it" if self._is_index else "copy the records to a new table"
+        remedy = "call migrate() with a function that adds it" if self.is_index else "copy the records to a new table"
         hint = f"To give the stored times a zone, {remedy}."
         if len(given) > 1:
             problem, hint = "got times with and without a zone", "Give all of them a zone."
@@ -52,6 +61,24 @@ class TimeField:
             detail={"table": table, "field": self.name},
             hint=hint,
         )
+
+
+class ZoneAudit:
+    """Finds the fields that have both kinds, given all keys of a table. Plain writes and old releases can mix them."""
+
+    def __init__(self, table: str, fields: Sequence[TimeField]) -> None:
+        self._table = table
+        self._found: dict[TimeField, dict[bool, bytes]] = {field: {} for field in fields}
+
+    def add(self, keys: Sequence[bytes], ignored: Set[bytes] = frozenset()) -> None:
+        for field, found in self._found.items():
+            found |= field.key_of_each_kind(filterfalse(ignored.__contains__, keys))
+
+    def mixes(self) -> Iterator[tuple[bytes, InvalidArgument]]:
+        """Yield a key whose time lacks a zone, and the error, for each such field."""
+        for field, found in self._found.items():
+            if len(found) > 1:
+                yield found[False], field.mismatch(self._table, {True}, found.keys())
 
 
 def time_fields_of(

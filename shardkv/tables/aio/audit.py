@@ -16,6 +16,7 @@ from shardkv.tables.checks import RecordFault, check_record, unique_violation
 from shardkv.tables.definition import IndexDefinition, TableDefinition, parse_definition
 from shardkv.tables.reports import OnProgress, TableProblem, TableReport
 from shardkv.tables.schema import TableSchema
+from shardkv.tables.zones import ZoneAudit
 
 TTL_TOLERANCE_S = 10.0
 """A record and its entry are read at different moments."""
@@ -45,12 +46,17 @@ async def verify_table(
 
     copy = await (stored_copy if repair else read_copy)(store, table)
     report = TableReport(unchecked=[name for name, each in copy.definition.indexes.items() if not _is_settled(each)])
+    zones = ZoneAudit(table.name, table.time_fields)
     async for keys in record_steps(store, table, progress):
+        zones.add(keys)
         for problems in await transact_in_parts(store, check_step, keys):
             report._add(problems)
         report.records += len(keys)
     async for keys in entry_steps(store, table, progress):
-        report._add(await store.transact(partial(check_entries, repair=repair, only_settled=True), table, keys))
+        stale = await store.transact(partial(check_entries, repair=repair, only_settled=True), table, keys)
+        report._add(stale)
+        zones.add(keys, ignored={problem.key for problem in stale})
+    report._add(TableProblem("zones", key, str(error)) for key, error in zones.mixes())
     return report
 
 

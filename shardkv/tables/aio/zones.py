@@ -1,27 +1,25 @@
 """Keeps times with and without a zone apart in each field of a key or an index (TABLES.md: zones).
 
-A query for the wrong hours may find nothing, so its rows cannot tell. A client reads the first and the last stored keys
-instead, until it has seen times of the kind that it uses.
+Every write is checked, so one stored time shows the kind of all. A query for the wrong hours may find nothing, so a
+client searches for such a time, until it has seen the kind that it uses. If that search fails, so does the call.
 
 Invariant: this adds nothing to what a transaction has read.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
-from shardkv.errors import AuthError, ShardKVError
+from shardkv.errors import AuthError
 from shardkv.layers.aio import AsyncRawStore
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.zones import TimeField
 
-SAMPLE_KEYS = 20
-"""At each end of a range."""
-SAMPLE_TIMEOUT_S = 1.0
-"""For a lookup or a write. The sample may need a shard that is unavailable, and that the call itself does not need."""
+SEARCH_KEYS = 1000
+"""In one read."""
 
 type TimeUse = Literal["query", "lookup", "write", "migration"]
 
@@ -29,14 +27,12 @@ type TimeUse = Literal["query", "lookup", "write", "migration"]
 @dataclass
 class _StoredZones:
     zones: frozenset[bool] = frozenset()
-    """Whether the times of the last sample had a zone."""
-    misses: int = 0
-    """The samples of lookups and writes that have failed or were skipped, in a row."""
-    sampling: asyncio.Task[None] | None = None  # asyncio only
+    """Whether the times of the last search had a zone."""
+    searched: asyncio.Future[None] | None = None  # asyncio only
 
 
 class _ZonesByField(dict[object, _StoredZones]):
-    """What a store has sampled."""
+    """What a store has found."""
 
 
 async def check_zones(
@@ -58,13 +54,12 @@ async def check_zones(
             stored.zones = frozenset()
             continue
         if not _agree(given, stored.zones, use):
-            if use == "query":
-                with suppress(AuthError):  # its grant may cover only some of the times
-                    stored.zones = await _sample(store, field, field.ranges_around(keys)[:1], {})
-            else:
-                sample = partial(_try_sample, store, field, keys, stored)
-                sample = partial(_shared, stored, sample)  # asyncio only
-                await sample()
+            ranges = field.ranges_around(keys)
+            if use == "query" or (use == "lookup" and field.is_index):  # no other time can change the result
+                del ranges[1:]
+            search = partial(_search, store, field, ranges, stored)
+            search = partial(_shared, stored, search, partial(_agree, given, use=use))  # asyncio only
+            await search()
         if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
             raise field.mismatch(table.name, given, zones)
 
@@ -74,34 +69,37 @@ def _agree(given: set[bool], stored: frozenset[bool] | set[bool], use: TimeUse) 
     return len(given) == 1 and (given == stored or (use == "write" and given == {True} and True in stored))
 
 
-async def _shared(stored: _StoredZones, sample: Callable[[], Coroutine[Any, Any, None]]) -> None:  # asyncio only
-    """Join the sample that is under way. With one each, those of a crowd would time out."""  # asyncio only
-    loop, task = asyncio.get_running_loop(), stored.sampling  # asyncio only
-    if task is None or task.done() or task.get_loop() is not loop:  # asyncio only
-        task = stored.sampling = loop.create_task(sample())  # asyncio only
-    await asyncio.shield(task)  # asyncio only
+async def _shared(  # asyncio only
+    stored: _StoredZones,  # asyncio only
+    search: Callable[[], Awaitable[None]],  # asyncio only
+    suffices: Callable[[frozenset[bool]], bool],  # asyncio only
+) -> None:  # asyncio only
+    """Wait for a search that is in progress, so that a crowd of first calls needs only one."""  # asyncio only
+    loop, other = asyncio.get_running_loop(), stored.searched  # asyncio only
+    if other is not None and not other.done() and other.get_loop() is loop:  # asyncio only
+        await asyncio.shield(other)  # asyncio only
+    if not suffices(stored.zones):  # asyncio only
+        searched = stored.searched = loop.create_future()  # asyncio only
+        try:  # asyncio only
+            await search()  # asyncio only
+        finally:  # asyncio only
+            searched.set_result(None)  # asyncio only
 
 
-async def _try_sample(store: AsyncRawStore, field: TimeField, keys: list[bytes], stored: _StoredZones) -> None:
-    if stored.misses.bit_count() > 1:  # ever more rarely, while the samples fail
-        stored.misses += 1
-        return
-    options = {"timeout": SAMPLE_TIMEOUT_S} if store._layers.takes_timeouts else {}
-    try:
-        stored.zones, stored.misses = await _sample(store, field, field.ranges_around(keys), options), 0
-    except ShardKVError:
-        stored.misses += 1
-
-
-async def _sample(
-    store: AsyncRawStore, field: TimeField, ranges: list[tuple[bytes, bytes]], options: dict[str, Any]
-) -> frozenset[bool]:
-    """Return whether the times at both ends of a range have a zone. It takes the first range that has any."""
-    for start, stop in ranges:
-        keys = [key async for key in store.scan(start, stop, limit=SAMPLE_KEYS, keys_only=True, **options)]
-        if len(keys) == SAMPLE_KEYS:
-            last = store.scan(start, stop, limit=SAMPLE_KEYS, keys_only=True, reverse=True, **options)
-            keys += [key async for key in last]
-        if zones := field.zones_in(keys):
-            return frozenset(zones)
-    return frozenset()
+async def _search(
+    store: AsyncRawStore, field: TimeField, ranges: list[tuple[bytes, bytes]], stored: _StoredZones
+) -> None:
+    """Find the kinds at both ends of the first range that has a time. They differ after most mixes of old releases."""
+    zones = set[bool]()
+    with suppress(AuthError):  # the grant of a tenant ends before the wider ranges
+        for start, stop in ranges:
+            while not zones and start < stop:
+                keys = [key async for key in store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True)]
+                zones = field.zones_in(keys)
+                start = keys[-1] + b"\0" if len(keys) == SEARCH_KEYS else stop
+            if zones and start < stop:
+                last = store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True, reverse=True)
+                zones |= field.zones_in([key async for key in last])
+            if zones:
+                break
+    stored.zones = frozenset(zones)

@@ -6,15 +6,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
-from shardkv.errors import AuthError, ShardKVError
+from shardkv.errors import AuthError
 from shardkv.layers.blocking import RawStore
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.zones import TimeField
 
-SAMPLE_KEYS = 20
-"""At each end of a range."""
-SAMPLE_TIMEOUT_S = 1.0
-"""For a lookup or a write. The sample may need a shard that is unavailable, and that the call itself does not need."""
+SEARCH_KEYS = 1000
+"""In one read."""
 
 type TimeUse = Literal["query", "lookup", "write", "migration"]
 
@@ -22,13 +20,11 @@ type TimeUse = Literal["query", "lookup", "write", "migration"]
 @dataclass
 class _StoredZones:
     zones: frozenset[bool] = frozenset()
-    """Whether the times of the last sample had a zone."""
-    misses: int = 0
-    """The samples of lookups and writes that have failed or were skipped, in a row."""
+    """Whether the times of the last search had a zone."""
 
 
 class _ZonesByField(dict[object, _StoredZones]):
-    """What a store has sampled."""
+    """What a store has found."""
 
 
 def check_zones(
@@ -50,12 +46,11 @@ def check_zones(
             stored.zones = frozenset()
             continue
         if not _agree(given, stored.zones, use):
-            if use == "query":
-                with suppress(AuthError):  # its grant may cover only some of the times
-                    stored.zones = _sample(store, field, field.ranges_around(keys)[:1], {})
-            else:
-                sample = partial(_try_sample, store, field, keys, stored)
-                sample()
+            ranges = field.ranges_around(keys)
+            if use == "query" or (use == "lookup" and field.is_index):  # no other time can change the result
+                del ranges[1:]
+            search = partial(_search, store, field, ranges, stored)
+            search()
         if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
             raise field.mismatch(table.name, given, zones)
 
@@ -65,26 +60,18 @@ def _agree(given: set[bool], stored: frozenset[bool] | set[bool], use: TimeUse) 
     return len(given) == 1 and (given == stored or (use == "write" and given == {True} and True in stored))
 
 
-def _try_sample(store: RawStore, field: TimeField, keys: list[bytes], stored: _StoredZones) -> None:
-    if stored.misses.bit_count() > 1:  # ever more rarely, while the samples fail
-        stored.misses += 1
-        return
-    options = {"timeout": SAMPLE_TIMEOUT_S} if store._layers.takes_timeouts else {}
-    try:
-        stored.zones, stored.misses = _sample(store, field, field.ranges_around(keys), options), 0
-    except ShardKVError:
-        stored.misses += 1
-
-
-def _sample(
-    store: RawStore, field: TimeField, ranges: list[tuple[bytes, bytes]], options: dict[str, Any]
-) -> frozenset[bool]:
-    """Return whether the times at both ends of a range have a zone. It takes the first range that has any."""
-    for start, stop in ranges:
-        keys = list(store.scan(start, stop, limit=SAMPLE_KEYS, keys_only=True, **options))
-        if len(keys) == SAMPLE_KEYS:
-            last = store.scan(start, stop, limit=SAMPLE_KEYS, keys_only=True, reverse=True, **options)
-            keys += list(last)
-        if zones := field.zones_in(keys):
-            return frozenset(zones)
-    return frozenset()
+def _search(store: RawStore, field: TimeField, ranges: list[tuple[bytes, bytes]], stored: _StoredZones) -> None:
+    """Find the kinds at both ends of the first range that has a time. They differ after most mixes of old releases."""
+    zones = set[bool]()
+    with suppress(AuthError):  # the grant of a tenant ends before the wider ranges
+        for start, stop in ranges:
+            while not zones and start < stop:
+                keys = list(store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True))
+                zones = field.zones_in(keys)
+                start = keys[-1] + b"\0" if len(keys) == SEARCH_KEYS else stop
+            if zones and start < stop:
+                last = store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True, reverse=True)
+                zones |= field.zones_in(list(last))
+            if zones:
+                break
+    stored.zones = frozenset(zones)

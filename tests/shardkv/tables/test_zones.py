@@ -3,11 +3,12 @@
 import asyncio
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 
 from shardkv import AsyncClient, Client, InvalidArgument, Table
-from shardkv.errors import ShardUnavailable
+from shardkv.errors import AuthError, ShardUnavailable
 from shardkv.tables.aio import zones
 from shardkv_node.engine import Engine
 
@@ -20,12 +21,6 @@ LATER = timedelta(hours=9)
 class Visit:
     user: str
     at: datetime
-
-
-@pytest.fixture(autouse=True)
-def patient_samples(monkeypatch):
-    for twin in "aio", "blocking":
-        monkeypatch.setattr(f"shardkv.tables.{twin}.zones.SAMPLE_TIMEOUT_S", 60)
 
 
 def visits(**options):
@@ -80,22 +75,20 @@ def test_the_times_of_another_program_count_even_if_the_query_finds_none(options
 
 
 @pytest.mark.parametrize("at", [AWARE, NAIVE])
-async def test_a_crowd_of_first_puts_shares_its_sample(options, monkeypatch, at):
-    """With a sample each, they would time out, and let the puts pass."""
+async def test_a_crowd_of_first_puts_shares_its_search(options, monkeypatch, at):
+    def counted(*arguments, search=zones._search):
+        searches.append(arguments)
+        return search(*arguments)
 
-    def counted(*arguments, sample=zones._sample):
-        samples.append(arguments)
-        return sample(*arguments)
-
-    samples = []
+    searches = []
     async with AsyncClient(**options, timeout=60) as db:
         table = db.table(visits())
         await table.put(Visit("ann", AWARE - LATER))
-        monkeypatch.setattr(zones, "_sample", counted)
+        monkeypatch.setattr(zones, "_search", counted)
         puts = (table.put(Visit(str(number), at + LATER * number)) for number in range(50))
         results = await asyncio.gather(*puts, return_exceptions=True)
     assert sum(isinstance(each, InvalidArgument) for each in results) == 50 * (at is NAIVE)
-    assert at is NAIVE or len(samples) == 1
+    assert at is NAIVE or len(searches) == 1
 
 
 def with_zone(visit):
@@ -127,22 +120,82 @@ def test_a_migration_gives_old_times_a_zone(engine, naive_count):
     assert table.index("at").count(start=AWARE) == 50
 
 
-def test_a_query_notices_another_kind_at_its_bound(engine):
+@pytest.fixture
+def short_searches(monkeypatch):
+    for twin in "aio", "blocking":
+        monkeypatch.setattr(f"shardkv.tables.{twin}.zones.SEARCH_KEYS", 3)
+
+
+def test_queries_and_verify_notice_a_mix_in_the_middle(engine, short_searches):
     times = [(NAIVE if number == 25 else AWARE) + LATER * number for number in range(50)]
     table = store_unchecked(engine, [Visit(str(at), at) for at in times])
+    for query in table.index("at").page, table.index("at").count:
+        with pytest.raises(InvalidArgument, match="has times with and without"):
+            query(start=times[20])
+    [problem] = table.verify(repair=True).problems
+    assert (problem.kind, problem.is_repaired) == ("zones", False)
+    assert b":" + times[25].isoformat().encode() in problem.key
+    assert "migrate" in problem.message
+    table.migrate(with_zone)
+    assert table.verify().ok
+
+
+def test_count_and_verify_notice_a_mix_in_the_key(engine, short_searches):
+    table = engine.table(visits(**IN_KEY))
+    table.put_many(Visit("ann", AWARE + LATER * number) for number in range(50))
+    [(key, value)] = engine.scan(prefix="visits:{ann#}2027-02-09", limit=1)
+    engine.put(key.replace(b"Z", b""), value.replace(b"Z", b""))
     with pytest.raises(InvalidArgument, match="has times with and without"):
-        table.index("at").page(start=times[24] + LATER / 2)
+        table.count("ann", start=AWARE)
+    assert [problem.kind for problem in table.verify().problems] == ["zones"]
 
 
-def test_samples_that_fail_stop_no_lookup_and_become_rare(tmp_path, monkeypatch):
-    def scan(*bounds, **options):
-        samples.append(bounds)
-        raise ShardUnavailable("The shard is down.")
+@dataclass
+class Task:
+    user: str
+    done: datetime | None = None
 
-    samples = []
+
+def test_a_write_finds_the_only_time_among_none(engine):
+    table = engine.table(Table("tasks", Task, key="user", indexes={"done": ("user", "done")}))
+    table.put_many(Task(f"{number:04}", AWARE if number == 1100 else None) for number in range(2200))
+    with pytest.raises(InvalidArgument, match="got one without"):
+        table.put(Task("new", NAIVE))
+
+
+@dataclass
+class Reading:
+    tenant: str
+    device: str
+    at: datetime
+
+
+def test_a_tenant_compares_with_its_own_times(tmp_path, monkeypatch):
+    def scan_as_tenant(engine, start, stop, scan=Engine.scan, **options):
+        if not start.startswith(b"readings:{ann#}"):
+            raise AuthError("Denied.")
+        return scan(engine, start, stop, **options)
+
     with Engine.open(tmp_path, workers=0, durability="os") as engine:
-        table = engine.table(visits(**IN_KEY))
+        table = engine.table(Table("readings", Reading, key=("tenant", "device", "at"), tag=True))
+        table.put(Reading("ann", "old", AWARE))
+        monkeypatch.setattr(Engine, "scan", scan_as_tenant)
+        with pytest.raises(InvalidArgument, match="got one without"):
+            table.put(Reading("ann", "new", NAIVE))
+        table.put(Reading("ann", "new", AWARE))
+
+
+@pytest.mark.parametrize("use", ["get", "get_many", "put for a new user"])
+def test_a_call_fails_with_its_search_and_needs_only_one(tmp_path, monkeypatch, use):
+    options, call = USES[use]
+    with Engine.open(tmp_path, workers=0, durability="os") as engine:
+        table = engine.table(visits(**options))
         table.put(Visit("ann", AWARE))
-        monkeypatch.setattr(Engine, "scan", scan)
-        assert not any(table.get("bob", AWARE) for _ in range(100))
-        assert len(samples) == 8
+        with monkeypatch.context() as patch:
+            patch.setattr(Engine, "scan", Mock(side_effect=ShardUnavailable("The shard is down.")))
+            for _ in range(5):
+                with pytest.raises(ShardUnavailable):
+                    call(table, NAIVE)
+        call(table, AWARE + LATER)
+        monkeypatch.setattr(Engine, "scan", Mock(side_effect=ShardUnavailable("The shard is down.")))
+        call(table, AWARE + 2 * LATER)
