@@ -14,7 +14,8 @@ lazy from shardkv.backup.following.history import unfollow, unfollow_location
 lazy from shardkv.backup.location.format import SavedKeyspace
 lazy from shardkv.backup.location.key_file import KeyFile, with_key
 lazy from shardkv.backup.location.repository import Location
-lazy from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore
+lazy from shardkv.backup.restoring.request import Keyspaces, RestoreRequest
+lazy from shardkv.backup.restoring.restore import restore
 lazy from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
 lazy from shardkv.backup.times import When
 lazy from shardkv.backup.transfer import ignore

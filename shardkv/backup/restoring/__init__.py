@@ -1,9 +1,12 @@
 """`backup restore`: chooses a saved state, and brings it back into a running cluster.
 
+    request, restore   what is asked; the entry, which chooses the states and restores each
     states, choice     the backups and moments in a location, and which one to restore
     empty_states       lists the states that have keys, if that one has none
     successors         warns of a cluster that has replaced the restored one, and of the backups of clones
-    restore            the steps: fill a staging keyspace, then swap it in (shardkv/control/commands/restore.py)
+    targets            the chosen states while they are read, and the keyspaces that get them
+    whole_keyspaces    the restore that replaces keyspaces
+    staging            its steps: fill a temporary keyspace, then swap it in (shardkv/control/commands/restore.py)
     replay             turns a backup and the changes after it into a backup of a later moment (F3)
     clipped_dump       takes the keys of dropped ranges out of a dump
     room, size_limits  check that it fits on the disks, and in the maximum size of its keyspace
@@ -12,7 +15,9 @@
     refill_meter       measures how far their followers have come
     way_out            says how to continue after a failure, and how to free what it took
     switch             asks the nodes what they serve, before and after the swap
-    put_back, scratch  put back only some keys, by ordinary writes (F4)
+    some_keys          the restores of a prefix and of lost keys, and dry runs
+    saved_keys         reads the keys of a state, through the keyspace of `scratch`
+    put_back           compares them with the current ones, and writes the differences (F4)
     layer_keys         repairs the tables, queues and logs among those keys
     lost_keys          chooses the states before accepted losses, and counts what they took
     lost_shards        puts that back, as files under the current ones (F8)

@@ -1,20 +1,68 @@
-"""Warns of a restore that takes a keyspace above its maximum size. The keyspace keeps that limit (Z4)."""
+"""Warns of a restore that takes a keyspace above its maximum size, which it keeps (Z4), or that sets none."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 import zstandard
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.location.format import SavedKeyspace
+from shardkv.backup.location.format import Manifest, SavedKeyspace
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.restoring import switch
+from shardkv.backup.restoring.targets import RestoreTarget
 from shardkv.backup.restoring.upload import dump_of, frames_of
+from shardkv.backup.results import Progress
 from shardkv.base.units import size_text
 from shardkv.control.commands.restore import shards_of
 from shardkv.topology.documents import SizeLimit
+from shardkv.topology.remedies import Advice
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import ReportRequest
+
+
+class SizeWarnings:
+    def __init__(self, cluster: Cluster, repository: Repository) -> None:
+        self._cluster, self._repository = cluster, repository
+        self.warnings: dict[str, Advice] = {}
+        """By keyspace: that the restore takes it above its maximum size."""
+
+    def check_saved(self, topology: Topology, targets: list[RestoreTarget]) -> None:
+        for target in targets:
+            if (limit := limit_of(topology, target.name)) and target.name not in self.warnings:
+                self._warn(target, above_limit(target.name, limit, saved_size(self._repository, target.saved)))
+
+    def check_growth(self, topology: Topology, target: RestoreTarget, growth: int) -> None:
+        if growth > 0 and (limit := limit_of(topology, target.name)):
+            size = live_size(self._cluster, topology, target.name) + growth
+            self._warn(target, above_limit(target.name, limit, size))
+
+    def _warn(self, target: RestoreTarget, warning: str) -> None:
+        if warning:
+            self.warnings[target.name] = Advice(warning)
+            self._cluster.on_progress(Progress("preparing", warning=warning))
+
+
+def unset_limits(topology: Topology, targets: list[RestoreTarget]) -> Iterator[Advice]:
+    """Name the limits that the backup has, and the restored keyspaces lack. `topology`: from before the restore."""
+    for target in targets:
+        limit, replaced = target.saved.limit, topology.keyspace_documents.get(target.name)
+        if limit is not None and (replaced is None or replaced.dropped or replaced.limit is None):
+            kind = "--cache" if limit.is_cache else f"--when-full {'evict' if limit.evicts else 'refuse'}"
+            options = f"--max-size {limit.max_bytes} {kind}"
+            yield Advice(
+                f"Keyspace {target.name} has no maximum size. For the one that it had in the backup, run "
+                f"`shardkv keyspace set {target.name} {options}`."
+            )
+
+
+def missing_caches(topology: Topology, manifest: Manifest) -> Iterator[Advice]:
+    """A Redis client would otherwise create such a keyspace again, without a limit."""
+    for name in manifest.caches:
+        if name not in topology.keyspaces:
+            yield Advice(
+                f"The backup has left out the cache {name}. Before its programs start, run "
+                f"`shardkv keyspace create {name} --cache --max-size SIZE`."
+            )
 
 
 def limit_of(topology: Topology, keyspace: str) -> SizeLimit | None:

@@ -14,7 +14,7 @@ from shardkv.backup.location import ends, identity
 from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.ends import EndsWriter, SeriesEnd, read_ends
 from shardkv.backup.location.repository import open_objects
-from shardkv.backup.restoring.restore import _RestoreRun
+from shardkv.backup.restoring.staging import Stagings
 from shardkv.cli.admin.backup import backup
 from shardkv.cli.main import main
 from shardkv.topology.starts import KnownStarts, starts_to_store
@@ -220,7 +220,7 @@ def test_a_prefix_that_the_backup_lacks_is_reported_before_its_keys_are_deleted(
 def test_the_wait_before_a_backup_can_ignore_an_abandoned_restore(world, tmp_path, monkeypatch):
     fill(world, "default")
     world.admin.create_backup(tmp_path)
-    monkeypatch.setattr(_RestoreRun, "_upload", Mock(side_effect=StorageError("Interrupted.")))
+    monkeypatch.setattr(Stagings, "_upload", Mock(side_effect=StorageError("Interrupted.")))
     with pytest.raises(StorageError):
         world.admin.restore_backup(tmp_path, keyspace="default", as_name="copy")
     status = world.admin.wait_ready(timeout=60, ignore_restores=True)

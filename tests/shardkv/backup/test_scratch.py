@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.backup.restoring import restore, switch
+from shardkv.backup.restoring import staging, switch
 from shardkv.cli.main import main
 from shardkv.errors import ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, flip, wait_only
@@ -42,7 +42,7 @@ def test_the_next_run_drops_what_a_killed_one_has_left(world, tmp_path, monkeypa
     fill(world, "default")
     world.admin.create_backup(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(restore._RestoreRun, "_drop", lambda *arguments: None)
+        patch.setattr(staging.Stagings, "drop", lambda *arguments: None)
         with pytest.raises(Interrupted):
             world.admin.restore_backup(tmp_path, prefix="key-", on_progress=interrupt)
     assert len(world.admin.keyspaces()) > 1

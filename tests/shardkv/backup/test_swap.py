@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv import Admin
-from shardkv.backup.restoring.restore import _RestoreRun
+from shardkv.backup.restoring.staging import Stagings
 from shardkv.control.commands.restore import shards_of
 from shardkv.errors import ShardKVError
 from tests.shardkv.backup.world import cluster
@@ -12,7 +12,7 @@ from tests.worlds.waiting import until
 
 @pytest.mark.long
 def test_no_keyspace_is_replaced_while_another_is_not_served(tmp_path, monkeypatch):
-    swap, killed = _RestoreRun._swap, []
+    swap, killed = Stagings._swap, []
 
     def swap_without_a_node(run, targets, term_min):
         [unaffected] = shards_of(run.cluster.topology(), targets[0].staging)
@@ -26,7 +26,7 @@ def test_no_keyspace_is_replaced_while_another_is_not_served(tmp_path, monkeypat
         world.admin.create_backup(tmp_path / "backups")
         db.put("key", "newer")
         with monkeypatch.context() as patch, Admin(world.addresses, timeout=8) as impatient:
-            patch.setattr(_RestoreRun, "_swap", swap_without_a_node)
+            patch.setattr(Stagings, "_swap", swap_without_a_node)
             with pytest.raises(ShardKVError, match="is not ready"):
                 impatient.restore_backup(tmp_path / "backups", replace=True)
         world.restart(*killed)

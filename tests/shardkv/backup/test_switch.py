@@ -7,7 +7,8 @@ import pytest
 from shardkv import Admin
 from shardkv.admin import Step, advice_of
 from shardkv.backup.restoring import switch
-from shardkv.backup.restoring.restore import _RestoreRun
+from shardkv.backup.restoring.staging import Stagings
+from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
@@ -26,7 +27,7 @@ def test_a_restore_that_was_interrupted_after_its_swap_continues_unless_the_data
 ):
     def restore_until_swapped():
         with monkeypatch.context() as patch, pytest.raises(Interrupted):
-            patch.setattr(_RestoreRun, "_restore_documents", interrupt)
+            patch.setattr(WholeKeyspaces, "_restore_documents", interrupt)
             world.admin.restore_backup(tmp_path, replicas=replicas, replace=True)
 
     fill(world, "default")
@@ -76,10 +77,10 @@ def test_a_restore_names_a_lost_node_which_can_then_be_removed(tmp_path):
 
 @pytest.mark.parametrize("step", ["_wait_replicated", "_swap"])
 def test_shards_that_lose_their_disk_are_uploaded_again(tmp_path, monkeypatch, step):
-    original = getattr(_RestoreRun, step)
+    original = getattr(Stagings, step)
 
     def wipe_first(run, *arguments):
-        monkeypatch.setattr(_RestoreRun, step, original)
+        monkeypatch.setattr(Stagings, step, original)
         world.kill("node-1")
         shutil.rmtree(tmp_path / "node-1")
         world.restart("node-1")
@@ -90,6 +91,6 @@ def test_shards_that_lose_their_disk_are_uploaded_again(tmp_path, monkeypatch, s
         fill(world, "default")
         world.admin.wait_job(world.admin.set_replicas("default", 3).id)
         world.admin.create_backup(tmp_path / "backups")
-        monkeypatch.setattr(_RestoreRun, step, wipe_first)
+        monkeypatch.setattr(Stagings, step, wipe_first)
         world.admin.restore_backup(tmp_path / "backups", as_name="copy", replicas=1)
         assert contents(world, "copy") == contents(world, "default")

@@ -1,7 +1,8 @@
 """Ordinary bugs for the audits of effects/ to notice: (scenario, finding, edit), as in __init__.py."""
 
 from shardkv.backup import create, cut
-from shardkv.backup.restoring import put_back, restore
+from shardkv.backup.restoring import put_back
+from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
 from shardkv.control.commands import sizes
 from shardkv.transactions import buffered_write
 from shardkv.transport.guard import Guard
@@ -29,7 +30,7 @@ _BUGS = {
         "evicting": ("What a backup has", (cut.saved_keyspaces, "each.is_left_out", "each.evicts")),
         "partial": ("The last backup", (create.create, "if not manifest.omitted", "if True")),
         "other-ttl": ("a restore of a prefix", (put_back.put_back, "abs_tol=SAME_TTL_S", "abs_tol=2000")),
-        "users": ("The list of users", (restore._RestoreRun._restore_documents, "self.request.users", "False")),
+        "users": ("The list of users", (WholeKeyspaces._restore_documents, "self.request.users", "False")),
     },
     "rights": {
         "ranges": ("is denied", (reach.of_scan_many, "in scans.ranges", "in scans.ranges[:1]")),
