@@ -70,4 +70,4 @@ def test_descending_keys_continue_in_an_empty_shard_on_another_node(tmp_path):
 
         until(has_moved_tail)
         tail, rest, *_ = admin.shards()
-        assert tail.node != rest.node and rest.start <= b"event:96500"
+        assert tail.node != rest.node and rest.start <= b"event:96501"

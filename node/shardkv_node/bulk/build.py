@@ -53,7 +53,7 @@ from shardkv.topology import tokens
 from shardkv.topology.documents import HASH_TOKENS, Partition
 from shardkv.version import __version__
 from shardkv_node.bulk import spills
-from shardkv_node.bulk.shape import between_tags, quantiles
+from shardkv_node.bulk.shape import even_bounds, quantiles
 from shardkv_node.bulk.sorting import ROW_BYTES, chunks, find_repeated, size_of, sort_rows
 from shardkv_node.bulk.spills import Extent, Spill, SpilledPiece
 from shardkv_node.engine.compaction.picker import LEVELS_MAX
@@ -204,8 +204,8 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidArgument("The input has no unexpired rows.", detail={"start_over": True})
         if self.partition == "range" and not split_at:
             weighted = [(key, spill.size / len(spill.sample)) for spill in spilled for key in spill.sample]
-            split_at = quantiles(weighted, [number / shards for number in range(1, shards)])
-            split_at = split_at if cuts_tags else between_tags(split_at)
+            split_at = even_bounds(weighted, shards, cuts_tags=cuts_tags)
+            shards = len(split_at) + 1
         starts = tokens.initial_starts(self.partition, shards, list(split_at))
         rows = sum(receipt.rows for receipt in receipts)
         layout = self._commit("layout", BuildLayout(parts, rows, starts, _grouped(spilled, self.memory_bytes)))

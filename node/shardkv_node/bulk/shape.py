@@ -10,6 +10,7 @@ from shardkv.control.state.shard_sizes import splits_early
 from shardkv.limits import SHARDS_MAX
 from shardkv.topology.documents import ControllerSettings, Partition
 from shardkv.topology.tokens import tag_range
+from shardkv.wire.spans import separator
 
 
 def shard_count(
@@ -29,9 +30,19 @@ def shard_count(
     return min(nodes * math.ceil(2 * size / max(1, split_bytes) / nodes), SHARDS_MAX)
 
 
-def between_tags(keys: Sequence[bytes]) -> list[bytes]:
-    """Return split keys that divide no `{tag}`. A tag that is too large for one shard is split once it is loaded."""
-    return [tag[0] if (tag := tag_range(key)) else key for key in keys]
+def even_bounds(weighted: Sequence[tuple[bytes, float]], shards: int, *, cuts_tags: bool) -> list[bytes]:
+    """Return shortest bounds that divide the weight of a sample evenly. With few keys, some are equal or missing.
+
+    Without `cuts_tags`, a `{tag}` that is too large for one shard is split once it is loaded.
+    """
+    if not cuts_tags:
+        weighted = [(tag[0] if (tag := tag_range(key)) else key, weight) for key, weight in weighted]
+    keys = sorted({key for key, _ in weighted})
+    if len(keys) < 2:
+        return []
+    lasts = quantiles(weighted, [number / shards for number in range(1, shards)])
+    places = (min(bisect_left(keys, last), len(keys) - 2) for last in lasts)
+    return [separator(keys[at], keys[at + 1]) for at in places]
 
 
 def quantiles(weighted: Sequence[tuple[bytes, float]], shares: Sequence[float]) -> list[bytes]:

@@ -28,7 +28,7 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
-from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of
+from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of, tail_bound
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
@@ -41,7 +41,7 @@ MEASURE_SLICE_S = 0.002
 MEASURED_SHARDS_MIN = 4
 """Shards that it measures in any case: the halves of the splits since the last call must not be reported as empty."""
 TAIL_ROWS = 64
-"""The newest keys, beyond which a shard of ascending or descending keys is split."""
+"""The newest keys, at the end of which a shard of ascending or descending keys is split."""
 MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 """Size from which the middle key of a shard is determined (range keyspaces only), since that may read from disk."""
 MIDDLE_KEY_AGE_MAX_S = 30.0
@@ -344,9 +344,9 @@ class ShardReporter:
         if not stats.grows_at_one_end or not isinstance(stats.middle, bytes):
             return None, False
         tablet = self._store.tablets.find(number)
-        if not (keys := newest_keys(tablet, TAIL_ROWS)):
-            return None, False
-        return min(keys) if max(keys) < stats.middle else max(keys) + b"\0", has_expiry(tablet, keys[0])
+        keys = newest_keys(tablet, TAIL_ROWS)
+        tail = tail_bound(keys, stats.middle)
+        return tail, tail is not None and has_expiry(tablet, keys[0])
 
     def _last_version(self, shards: Iterable[int]) -> int:
         tablets = (self._ownership.tablets[route_of(each, self._ownership.epoch_of(each) or 0)] for each in shards)

@@ -30,8 +30,8 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     has_rows: bool = False
     """Whether a row was seen in it. Only checked while its document `awaits_data`."""
     tail: TopologyBound | None = None
-    """The bound beyond its newest keys, if these are at one of its ends, as ascending or descending keys are. Only sent
-    with a `middle`."""
+    """The bound that cuts off its outermost key, if its newest keys are at that end, as ascending or descending keys
+    are. Only sent with a `middle`."""
     expires: bool = False
     """Whether the newest row has a TTL. Only sent with a `tail`."""
 

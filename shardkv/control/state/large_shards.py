@@ -65,7 +65,7 @@ def due_splits(
 def split_place(cluster: ClusterState, shard: ShardDocument, general_bytes: int) -> dict[str, Any] | None:
     """Return the arguments that say where to split a large shard; None if one token or tag has most of it.
 
-    A shard of ascending keys is split after its last key, and one of descending keys before its first. One half, the
+    A shard of ascending keys is split before its last key, and one of descending keys after its first. One half, the
     *tail*, then gets all further keys, and can move to another node while it is nearly empty.
     """
     report = cluster.report_of(shard)

@@ -9,11 +9,13 @@ Accuracy: a data block that contains the key counts for one side. So sizes are o
 table are estimated in proportion to its stored bytes. A key that is in several tables counts once for each.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
 
+from shardkv.wire.spans import separator
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
@@ -94,13 +96,21 @@ def grows_at_one_end(tablet: Tablet, middle: bytes) -> bool:
     return bool(keys) and min(keys) >= middle and min(keys) >= (middle_of(tablet, 1 - END_SHARE) or middle)
 
 
+def tail_bound(keys: Iterable[bytes], middle: bytes) -> bytes | None:
+    """Return a shortest bound that cuts off the outermost of the newest keys. None if there is only one."""
+    ordered = sorted(set(keys))
+    if len(ordered) < 2:
+        return None
+    return separator(*ordered[:2]) if ordered[-1] < middle else separator(*ordered[-2:])
+
+
 def has_expiry(tablet: Tablet, key: bytes) -> bool:
     """Return whether a key has a row in memory that expires."""
     return any((cell := memtable.get(key)) and cell[0] == PUT_EXPIRING for memtable in tablet.memtables())
 
 
 def middle_of(tablet: Tablet, share: float = 1 / 2) -> bytes | None:
-    """Return a key with about half of the bytes below it, or another share. None if no key divides them."""
+    """Return a shortest bound with about half of the bytes below it, or another share. None if no key divides them."""
     parts = _parts_around_middle(tablet.tables(), _unflushed_parts(tablet), share)
     half = sum(part.size for part in parts) * share
     low, high = _bracket(parts, half)
@@ -108,12 +118,15 @@ def middle_of(tablet: Tablet, share: float = 1 / 2) -> bytes | None:
     # Only partitions around the middle are counted by block.
     points = sorted(point for part in parts if part.is_near(low, high) for point in part.blocks())
     best: tuple[float, bytes] | None = None
-    last_key = max((part.last_key for part in parts), default=b"")
+    keys = sorted({*(key for key, _ in points), *(key for part in parts for key in (part.after, part.last_key))})
+    stops = {part.stop for part in parts}
     for key, size in points:
         taken += size
-        if key < last_key and (best is None or abs(taken - half) < best[0]):
-            best = (abs(taken - half), key)
-    return None if best is None else best[1] + b"\0"
+        if key < keys[-1] and (best is None or abs(taken - half) < best[0]):
+            bound = separator(key, keys[bisect_right(keys, key)])
+            if bound not in stops:  # the shard may end there
+                best = (abs(taken - half), bound)
+    return None if best is None else best[1]
 
 
 @dataclass(slots=True)

@@ -1,14 +1,16 @@
 """Sizes and middle keys told by indexes, against what the rows really take."""
 
 import random
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
+from shardkv.wire.spans import common_prefix
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tablets.size import grows_at_one_end
+from shardkv_node.engine.tablets.size import grows_at_one_end, tail_bound
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, scan
 
@@ -143,6 +145,27 @@ def test_the_middle_counts_rows_that_are_not_flushed(monkeypatch, flushed, part_
             store.freezer.flush()
     assert store.tablets.size(tablet).memtable_rows == 2000 - flushed
     assert key_at(880) < store.tablets.middle_key(tablet) < key_at(1120)
+
+
+@pytest.mark.parametrize("flushed", [0, 500, 1000])
+def test_the_middle_of_each_half_shows_no_more_of_a_key_than_it_must(flushed):
+    store, chance = open_store(CrashVfs(), ROOMY), random.Random(flushed)
+    tablet, keys = store.tablets.create(b"t"), [b"session:%032x" % chance.getrandbits(128) for _ in range(1000)]
+    for low in range(0, 1000, 250):
+        commit(store, tablet, [(key, chance.randbytes(200)) for key in keys[low : low + 250]])
+        if low < flushed:
+            store.freezer.flush()
+    for side in (0, 1, 0):
+        middle, keys = store.tablets.middle_key(tablet), sorted(scan(store, tablet))
+        at = bisect_left(keys, middle)
+        assert 0.4 < at / len(keys) < 0.6 and len(middle) == len(common_prefix(keys[at - 1 : at + 1])) + 1
+        store.freezer.flush()
+        tablet = store.splitter.split_at_key(tablet, middle, LABELS)[side]
+
+
+def test_a_tail_has_the_outermost_key_and_does_not_show_it():
+    keys = [b"12:secret", b"14:secret", b"13:secret", b"14:secret"]
+    assert (tail_bound(keys, b"0"), tail_bound(keys, b"2"), tail_bound(keys[:1], b"0")) == (b"14", b"13", None)
 
 
 def test_two_large_rows_are_told_apart() -> None:
