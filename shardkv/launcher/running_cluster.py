@@ -91,7 +91,7 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
         "launched_elsewhere": elsewhere,
         "cluster_id": health.cluster_id,
         "nodes": sum(record.role == "node" for record in file.processes),
-        "partition": cluster.partition,
+        "partition": health.keyspaces.get("default", {}).get("partition", cluster.partition),
         "shards": cluster.shards,
         "keyspaces": health.keyspaces,
         "processes": processes,

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,9 +18,10 @@ from shardkv.metadata.store import StoreSpec, open_store
 from shardkv.topology.documents import ClusterDocument
 from tests.cluster.refusals import refusal
 from tests.cluster.strangers import unharmed
-from tests.worlds.cluster import ClusterWorld, cluster_world
+from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.commands import forked_command as command
 from tests.worlds.ports import free_port
+from tests.worlds.waiting import until
 
 KIB, MIB = 1024, 1024 * 1024
 SMALL = Limits(key_bytes_max=100, value_bytes_max=1000, operations_max=50, frame_bytes_max=64 * KIB)
@@ -243,12 +245,39 @@ def test_a_range_cluster_with_16_first_shards_refuses_another_number_but_not_the
     async def create() -> None:
         async with open_store(StoreSpec(), tmp_path) as store:
             created = await open_cluster(store, ClusterDocument("", 3, "range", 16, []))
-            assert await open_cluster(store, ClusterDocument("", 3, "range", 1, []), any_shards=True) == created
+            assert await open_cluster(store, ClusterDocument("", 3, "range", 1, []), defaults=("shards",)) == created
 
     asyncio.run(create())
     options = "--port", "0", "--data-dir", str(tmp_path), "--partition", "range", "--shards", "1"
     code, printed = command("meta", "run", *options)
     assert code == 4 and "created with range, 16 shards, but range, 1 shard is requested" in printed
+
+
+@pytest.mark.parametrize(
+    ("created", "options"),
+    [
+        (ClusterDocument("", 3, "hash", 16, []), ""),
+        (ClusterDocument("", 3, "hash", 32, []), "--shards 32"),
+        (ClusterDocument("", 3, "hash", 32, []), "--founders 3"),
+        (ClusterDocument("", 3, "range", 1, []), ""),
+        (ClusterDocument("", 3, "range", 2, [b"m"]), "--partition range"),
+    ],
+)
+def test_defaults_apply_only_to_a_new_cluster(tmp_path: Path, created: ClusterDocument, options: str) -> None:
+    async def create() -> None:
+        async with open_store(StoreSpec(), tmp_path) as store:
+            await open_cluster(store, created)
+
+    asyncio.run(create())
+    log = tmp_path / "meta.log"
+    log.touch()
+    words = "meta", "run", "--port=0", f"--data-dir={tmp_path}", f"--log-file={log}", *options.split()
+    with subprocess.Popen(shardkv(*words)) as meta:
+        try:
+            until(lambda: "meta_serving" in log.read_text() or meta.poll() is not None)
+            assert meta.poll() is None, log.read_text()
+        finally:
+            meta.terminate()
 
 
 def test_the_data_of_another_cluster_is_refused(

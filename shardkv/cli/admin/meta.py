@@ -124,6 +124,9 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             shards=cluster.shards,
             split_at=[key.encode() for key in sorted(set(cluster.split_at) - {""})],
         )
+        named = {key.removeprefix("cluster.") for key in config.given}
+        if initial.split_at:
+            named.add("shards")
         check_name(settings["name"], "metadata process")
         founding = None
         if given["founders"] is not None:
@@ -139,7 +142,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             store=parse_store(config.metadata.store, config.metadata),
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
-            any_shards="cluster.shards" not in config.given and not initial.split_at,
+            defaults=tuple(key for key in ("partition", "shards", "split_at") if key not in named),
             switches={
                 name: getattr(cluster, name)
                 for name in ("read_leases", "gather_primaries")
