@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -186,8 +187,14 @@ def shardkv(*arguments: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def cluster_world(directory: Path, *options: str, config: str = "") -> Iterator[ClusterWorld]:
-    """A running cluster; everything is stopped afterwards."""
+def cluster_world(directory: Path, *options: str, config: str = "", hashed: bool = True) -> Iterator[ClusterWorld]:
+    """A running cluster; everything is stopped afterwards.
+
+    `hashed`: unless the options or `config` name a kind, `default` is a hash keyspace. A few keys then reach all nodes,
+    and no split starts during the test. With False, the cluster chooses, as it does for users.
+    """
+    if hashed and not re.search(r"partition|split.at", " ".join([*options, config])):
+        options = (*options, "--partition=hash")
     world = ClusterWorld(directory, *options, config=config)
     try:
         world.start()
