@@ -57,9 +57,10 @@ class OrdersContender:
         self._db.load(size)
         if store.admin is not None:
             store.admin.compact()  # as in any database that is larger than its memtables
-        spawn = multiprocessing.get_context("spawn")
+        forks = multiprocessing.get_context("forkserver")
+        forks.set_forkserver_preload([__name__])
         self._callers = [
-            stack.enter_context(ProcessPoolExecutor(1, spawn, _start_caller, (store.address, layout, size, number)))
+            stack.enter_context(ProcessPoolExecutor(1, forks, _start_caller, (store.address, layout, size, number)))
             for number in range(CALLERS)
         ]
         self._idle_share = min(store.core_share(IDLE_S) for _ in range(2))

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import capacity, crowds, many_nodes, overload, spread
+from tests.bench import capacity, crowds, kinds, many_nodes, overload, spread
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.bench.interfaces import __main__ as interfaces
 from tests.bench.stores import BenchStore
@@ -110,6 +110,16 @@ def test_a_section_is_measured_on_a_cluster_with_replicas_tls_and_a_login(tmp_pa
     assert bench.main(["replica_changes.pauses", "--scale=0.01", f"--output={tmp_path}/page.md"]) == 0
     text = sections(tmp_path / "page.md")["replica_changes.pauses"]
     assert "--scale 0.01" in text and "| split or merge | " in text
+
+
+@pytest.mark.long
+@pytest.mark.new_interpreters
+@pytest.mark.parametrize("name", ["calls", "busy_nodes", "load", "costs", "orders"])
+def test_the_kinds_of_keyspaces_are_compared(name):
+    *_, last = getattr(kinds, name)(Effort(scale=0.01, rounds=1))  # it skips the test without control groups
+    head, _, *rows = (line.split(" | ") for line in last.splitlines())
+    assert head[1:] == ["range", "hash", "range / hash |"]
+    assert rows and all(len(row) == len(head) for row in rows)
 
 
 @pytest.mark.long
