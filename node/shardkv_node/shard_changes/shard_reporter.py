@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import nlargest
 from time import monotonic, thread_time, time_ns
 from typing import Any
@@ -28,10 +29,12 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
+from shardkv_node.engine.tablets.live_rows import LiveRows
 from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of, tail_bound
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
+from shardkv_node.shard_changes.sampler import Sampler
 from shardkv_node.writes.claims.doubt import ages_in_doubt
 
 log = logging.getLogger(__name__)
@@ -47,6 +50,8 @@ MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 MIDDLE_KEY_AGE_MAX_S = 30.0
 MIDDLE_KEY_CHANGE_MAX = 1 / 16
 """The middle key is determined again after that time, and whenever the size has changed by this share."""
+LIVE_SHARE_MIN = 3 / 4
+"""With fewer live bytes, the middle key comes from their samples instead of the indexes of the tables."""
 WAIT_MS_MAX = 10_000
 """Maximum time that a request waits until a topology is carried out."""
 MEAN_S = 15.0
@@ -81,6 +86,7 @@ class _ShardStats:
     bytes: int = 0
     stored_bytes: int | None = None
     """None until its size is measured."""
+    live_rows: LiveRows | None = None
     ops_s: float = 0.0
     requests: int = 0
     measured_at: float = 0.0
@@ -103,6 +109,7 @@ class ShardReporter:
         self._store = context.store
         self._ownership = context.ownership
         self._stats: dict[int, _ShardStats] = {}
+        self._sampler = Sampler(context.store, context.disk)
         self._unmeasured: list[int] = []
         """Shards whose size is still to be measured in this pass."""
         self._stored_bytes: int | None = None
@@ -204,6 +211,7 @@ class ShardReporter:
     def _measure_sizes(self, served: dict[int, tuple[int, int]], until: float) -> None:
         if not self._unmeasured:
             self._unmeasured = list(served)
+        self._sampler.start_round()
         left_max = len(self._unmeasured) - MEASURED_SHARDS_MIN
         while self._unmeasured and (len(self._unmeasured) > left_max or monotonic() < until):
             shard = self._unmeasured.pop()
@@ -211,16 +219,16 @@ class ShardReporter:
                 self._measure_size(shard, served[shard][0], self._stats[shard])
 
     def _measure_size(self, shard: int, tablet: int, stats: _ShardStats) -> None:
-        size = self._store.tablets.size(tablet)
-        stats.bytes = size.data_bytes
+        size, rows = self._store.tablets.size(tablet), self._live_rows(shard, tablet, stats)
+        stats.bytes, memory_bytes = rows.size()
         hidden = self._store.tablets.find(tablet).records
-        stats.stored_bytes = size.disk_bytes + (0 if hidden is None else size_of(hidden).disk_bytes)
+        stats.stored_bytes = size.stored_bytes + memory_bytes + (0 if hidden is None else size_of(hidden).disk_bytes)
         document = self._context.views.newest.shards.get(shard)
         if document is None or not isinstance(document.start, bytes):
             return
         try:
             if stats.bytes >= MIDDLE_KEY_SHARD_BYTES_MIN:
-                self._update_middle(tablet, stats)
+                self._update_middle(rows, size.data_bytes, stats)
             if document.awaits_data and stats.bytes and not stats.has_rows:
                 # The size proves nothing: after a split, it includes shared blocks that have no row of this shard.
                 page = self._store.scan_page([tablet], b"", None, limit=1, keys_only=True, shards=[document])
@@ -228,13 +236,24 @@ class ShardReporter:
         except ShardKVError as error:
             log.warning("shard_not_measured shard=%d reason=%r", shard, error.message)
 
-    def _update_middle(self, tablet: int, stats: _ShardStats) -> None:
+    def _live_rows(self, shard: int, number: int, stats: _ShardStats) -> LiveRows:
+        """Return the samples of a shard. If they are out of date, measure it again once they are not."""
+        tablet = self._store.tablets.find(number)
+        if stats.live_rows is None or stats.live_rows.tablet is not tablet:
+            stats.live_rows = LiveRows(tablet)
+            self._sampler.try_at_once(stats.live_rows)
+        if not stats.live_rows.is_current:
+            self._sampler.request(stats.live_rows, partial(self._measure_size, shard, number, stats))
+        return stats.live_rows
+
+    def _update_middle(self, rows: LiveRows, written_bytes: int, stats: _ShardStats) -> None:
         now = monotonic()
         has_changed = abs(stats.bytes - stats.middle_of_bytes) > MIDDLE_KEY_CHANGE_MAX * stats.middle_of_bytes
         if has_changed or now - stats.middle_at > MIDDLE_KEY_AGE_MAX_S:
             stats.middle_at, stats.middle_of_bytes = now, stats.bytes
-            stats.middle = middle = self._store.tablets.middle_key(tablet)
-            stats.grows_at_one_end = middle is not None and grows_at_one_end(self._store.tablets.find(tablet), middle)
+            middle = rows.middle() if stats.bytes < LIVE_SHARE_MIN * written_bytes and rows.is_current else None
+            stats.middle = middle = middle or self._store.tablets.middle_key(rows.tablet.number)
+            stats.grows_at_one_end = middle is not None and grows_at_one_end(rows.tablet, middle)
 
     def _keyspace_of(self, shard: int) -> KeyspaceView | None:
         topology = self._context.views.newest

@@ -359,8 +359,8 @@ def status(
 
     # Columns of the status
 
-    A node's `size` is what it stores, before compression. That includes overwritten and deleted values until a
-    compaction or a move drops them, so it can shrink without a loss.
+    A node's `size` is that of its keys and values, before compression. Overwritten, deleted and expired ones do not
+    count. Their share is estimated from samples, so the size can vary a little without a write.
 
     A node's `shards` are those of which it is the primary. `in-sync changes` counts how often it has marked a follower
     as behind or in sync. That is normal after a restart or a move, and a sign of a slow node if it keeps rising.

@@ -12,7 +12,7 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
 
     shard: int
     bytes: int
-    """Size of its keys and values, before compression."""
+    """Estimated size of its live keys and values, before compression. 0 only if it has no rows, not even dead ones."""
     ops_s: float = 0.0
     """Requested keys per second, averaged over the recent past."""
     middle: TopologyBound | None = None

@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.topology.documents import ControllerSettings, ShardDocument
 from shardkv.transport.meter import Meter
+from shardkv_node.engine.tablets.live_rows import LiveSize
 from shardkv_node.engine.tablets.size import TabletSize
 from shardkv_node.shard_changes import shard_reporter
 
@@ -68,9 +69,11 @@ def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     tablets = context.store.tablets
     tablets.find.return_value.records = None
     reporter = shard_reporter.ShardReporter(context, Mock(), dict)
-    middles = []
+    middles, rows = [], Mock()
+    monkeypatch.setattr(shard_reporter, "LiveRows", lambda tablet: rows)
     for megabytes in (7, 100, 101, 110, 50):
         tablets.size.return_value = TabletSize(1, megabytes << 20, 1000, 0)  # it compresses very well
+        rows.size.return_value = LiveSize(megabytes << 20, 0)
         tablets.middle_key.return_value = b"%d" % megabytes
         reporter._measure_shards()
         middles.append(reporter._describe(1).middle)

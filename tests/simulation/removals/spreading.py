@@ -3,6 +3,7 @@
 from shardkv.base import sizing
 from shardkv.control.balance.balancer import Balancer
 from shardkv.control.state import large_shards
+from shardkv_node.shard_changes.shard_reporter import ShardReporter
 
 TAGS = "keyspace_spreads_through_faults_and_keeps_its_tags_whole"
 ASCENDING, DESCENDING = "ascending_keys_continue_on_another_node", "descending_keys_continue_on_another_node"
@@ -14,6 +15,11 @@ SPREADING_REMOVALS = {
         (sizing.range_split_size, "min(split_bytes, max(RANGE_SPLIT_BYTES_MIN, wanted))", "split_bytes"),
     ),
     "whole-tags": (TAGS, "A tag was cut", (large_shards.split_place, "tag_range(report.middle)", "None")),
+    "live-sizes": (
+        "overwritten_keyspace_is_never_split",
+        "Dead rows have caused a split",
+        (ShardReporter._measure_size, "rows.size()", "size.data_bytes, 0"),
+    ),
     "tail-split": (
         ASCENDING,
         "No shard was split at its end",

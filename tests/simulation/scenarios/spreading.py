@@ -77,6 +77,17 @@ def _tails_move(*, descends):
     return story
 
 
+def overwritten_keyspace_is_never_split():
+    story = _story()
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        for _ in range(40):
+            db.put_many(_rows(0, is_ascending=True))
+            run(0.25)
+    jobs = [job.args for job in story.cluster.topology.jobs.values() if job.args.get("by") == "size"]
+    expect(not jobs, f"Dead rows have caused a split: {jobs}")
+    return story
+
+
 def maximum_size_holds_while_a_keyspace_spreads():
     max_bytes = 8 * SPLIT_BYTES
     story, rows = _story(max_bytes=max_bytes, when_full="refuse"), {}

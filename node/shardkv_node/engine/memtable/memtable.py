@@ -57,6 +57,7 @@ class Memtable(RangeSource):
         "dicts",
         "dropped",
         "get",
+        "has_overwrites",
         "newest_view",
         "ordered",
         "pins",
@@ -73,6 +74,8 @@ class Memtable(RangeSource):
         """Returns the cell of a key, or None. It is a C function while there is one part; do not keep it."""
         self.resident_bytes = 0
         """Upper estimate of the memory used. Overwritten values count until the flush, like in the log."""
+        self.has_overwrites = False
+        """Whether `apply` or `apply_across` may have replaced a row."""
         self.ordered = ordered
         """Whether writes keep the keys sorted, because scans are expected."""
         self.pins = 0
@@ -131,6 +134,8 @@ class Memtable(RangeSource):
             else:
                 cells.update(zip(keys, packed, strict=True))
         new = len(cells) - before
+        if new < len(keys):
+            self.has_overwrites = True
         if new:
             taken += new * KEY_OVERHEAD_BYTES + sum(map(len, keys))
             if self.ordered or len(cells) >= PART_ROWS:
@@ -162,6 +167,9 @@ class Memtable(RangeSource):
         _run(map(setitem, map(parts.__getitem__, numbers), keys, cells, strict=False))
         key_bytes, taken = sum(map(len, keys)), sum(map(len, cells))
         row_bytes = (taken + key_bytes) // len(keys) + KEY_OVERHEAD_BYTES
+        if sum(map(len, parts.values())) - sum(before) < len(keys):
+            for memtable in memtables.values():
+                memtable.has_overwrites = True
         for memtable, rows_before in zip(memtables.values(), before, strict=True):
             new = len(memtable._cells) - rows_before
             if new:

@@ -6,6 +6,7 @@
     scans, cursors   fill a page row by row
     cleared          ranges without live rows, which scans skip
     size, dead_rows  estimates of its size, and of the space that a merge would free
+    live_rows        an estimate of its size without dead rows
 
 Invariant: a newer part hides the rows of older ones, so a read stops at the first part that has the key.
 """

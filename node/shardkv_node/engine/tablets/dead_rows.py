@@ -39,11 +39,11 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
     Raises `StorageError`, and `BlockTooLarge` if the block probably has more than `bytes_max` once it is unpacked.
     """
     tables = list(tablet.tables())
-    number, position = _choose([table.meta.size for table in tables], position)
+    number, position = choose([table.meta.size for table in tables], position)
     table = tables[number]
     rows, position = _block_at(table.table if isinstance(table, ClippedTable) else table, position, bytes_max)
     sizes = [len(key) + len(value) for key, value in zip(rows.keys, rows.values, strict=True)]
-    row, _ = _choose(sizes, position)
+    row, _ = choose(sizes, position)
     key, expiry_ms, name = rows.keys[row], rows.expiry(row), table.meta.file_name
     pieces = [each.meta for each in tables if each.meta.file_name == name]
     if not any(piece.low <= key < piece.high for piece in pieces):
@@ -62,9 +62,9 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
 def _block_at(table: SSTable, position: float, bytes_max: float) -> tuple[Columns, float]:
     """Return the rows of the block at this share of the table, and the position within them."""
     partitions = list(table.points())
-    number, position = _choose([size for _, size in partitions], position)
+    number, position = choose([size for _, size in partitions], position)
     blocks = list(table.block_points(number))
-    block, position = _choose([size for _, size in blocks], position)
+    block, position = choose([size for _, size in blocks], position)
     expansion = table.meta.raw_bytes / table.meta.size
     if blocks[block][1] * expansion > bytes_max:
         raise BlockTooLarge
@@ -73,7 +73,7 @@ def _block_at(table: SSTable, position: float, bytes_max: float) -> tuple[Column
     return concat(list(table.chunks(start, stop))), position
 
 
-def _choose(sizes: Iterable[int], position: float) -> tuple[int, float]:
+def choose(sizes: Iterable[int], position: float) -> tuple[int, float]:
     """Return which of these consecutive pieces has this share of their total size, and the share within that piece."""
     edges = [0, *accumulate(sizes)]
     at = position * edges[-1]

@@ -6,7 +6,7 @@ the key, at most one per table, is the partition block read, which the cache may
 
 Accuracy: a data block that contains the key counts for one side. So sizes are off by at most one data block
 (`Options.block_bytes` before compression, or one large row) for each table that is cut. Rows and raw bytes of such a
-table are estimated in proportion to its stored bytes. A key that is in several tables counts once for each.
+table are estimated in proportion to its stored bytes. Dead rows count too; live_rows.py leaves them out.
 """
 
 from bisect import bisect_right
@@ -21,6 +21,7 @@ from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.reader import SSTable
+from shardkv_node.engine.tablets.dead_rows import choose
 from shardkv_node.engine.tablets.tablet import Tablet
 
 SAMPLED_ROWS = 128
@@ -48,7 +49,7 @@ class TabletSize(msgspec.Struct, frozen=True):
 
     @property
     def data_bytes(self) -> int:
-        """Size of keys and values before compression. Nearly independent of the node, and of how much is flushed."""
+        """Size of keys and values before compression, including those that were overwritten in memory."""
         overhead = self.memtable_rows * (KEY_OVERHEAD_BYTES + CELL_HEADER_BYTES)
         return self.raw_bytes + max(0, self.memtable_bytes - overhead)
 
@@ -75,6 +76,22 @@ def size_of(tablet: Tablet) -> TabletSize:
         stored_bytes += table.meta.size * share
     memtable_bytes = sum(memtable.resident_bytes for memtable in tablet.memtables())
     return TabletSize(rows, round(raw_bytes), round(stored_bytes), memtable_bytes, memtable_rows)
+
+
+def raw_bytes_of(table: SSTable | ClippedTable) -> float:
+    """Return the size of the keys and values inside a table's clip, before compression."""
+    return table.meta.raw_bytes * _share(table)
+
+
+def block_at(table: SSTable | ClippedTable, position: float) -> tuple[bytes, bytes, float, float]:
+    """Return the block at this share of a table's clip: bounds of its first and last key, its probable size before
+    compression, and the position within it."""
+    parts = _parts(table)
+    number, position = choose([round(part.size) for part in parts], position)
+    blocks = parts[number].blocks()
+    block, position = choose([round(size) for _, size in blocks], position)
+    (last_key, size), after = blocks[block], blocks[block - 1][0] if block else parts[number].after
+    return after + b"\0", last_key, size * table.meta.raw_bytes / table.meta.size, position
 
 
 def has_much_cut_off(tablet: Tablet) -> bool:
