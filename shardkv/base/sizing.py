@@ -37,13 +37,22 @@ def split_size(split_bytes: int, node_bytes: int, node_parts: int) -> int:
 
 
 RANGE_SPLIT_BYTES_MIN = 32 * MIB
-"""Less data is not worth a second node."""
+"""Below this size, a range shard is split only to give each node a part, or for its load."""
 RANGE_NODE_PARTS = 8
 """Below 8 GiB, a node gets 8 to 16 range shards, or 40 with ascending keys. That can be balanced to 10%."""
 KEYSPACE_PARTS = 8
 """A range keyspace gets 8 to 16 shards, about as many as a hash keyspace, however small it is beside the others."""
 SHARED_BYTES_MIN = 8 * MIB
 """The smallest shard that is split to fill a node. Nodes look for the middle key of a shard from this size on."""
+SPREAD_KEYS = 900
+"""From this many keys on, each node gets a part of a range keyspace. It is an estimate, and 1,000 must suffice."""
+PART_KEYS = 50
+"""The fewest keys that such a split cuts off."""
+
+
+def is_part(keys: int) -> bool:
+    """Return whether a range shard counts as a part of its keyspace. The next estimate of a part may be lower."""
+    return 2 * keys >= PART_KEYS
 
 
 def range_split_size(split_bytes: int, mean_node_bytes: int, keyspace_bytes: int, *, has_grown: bool) -> int:

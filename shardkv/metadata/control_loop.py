@@ -17,10 +17,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from shardkv.base.sizing import RANGE_SPLIT_BYTES_MIN
+from shardkv.base.sizing import RANGE_SPLIT_BYTES_MIN, SPREAD_KEYS
 from shardkv.control.controller import Controller
 from shardkv.control.jobs.gathering import ends_gathering
-from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.state.balance_holds import fresh_splits
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.keyspaces import awaited_report
@@ -178,6 +178,11 @@ def _is_moving_shards(topology: Topology) -> bool:
     )
 
 
+def _may_be_split(shard: ShardReport) -> bool:
+    is_large = shard.middle is not None and shard.bytes >= RANGE_SPLIT_BYTES_MIN
+    return is_large or (shard.part_bounds is not None and shard.keys >= SPREAD_KEYS)
+
+
 class ControlLoop:
     """The control loop on one store. The leader calls `run`."""
 
@@ -217,7 +222,7 @@ class ControlLoop:
         def on_report(report: NodeReport) -> None:
             controller.on_report(report, steady_ms())
             if report.only is None:
-                large = {each.shard for each in report.shards if each.middle and each.bytes >= RANGE_SPLIT_BYTES_MIN}
+                large = {each.shard for each in report.shards if _may_be_split(each)}
                 newly_large.update(large - large_shards.get(report.name, set()))
                 large_shards[report.name] = large
                 if newly_large:

@@ -2,6 +2,8 @@
 
 import os
 import subprocess
+from collections import Counter
+from dataclasses import dataclass
 from itertools import islice
 
 import pytest
@@ -12,6 +14,11 @@ from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 VALUE = os.urandom(10_000)
+
+
+@dataclass
+class Order:
+    number: int
 
 
 def shares(admin):
@@ -44,6 +51,28 @@ def test_a_new_node_gets_its_share_and_calls_span_the_new_bounds(tmp_path):
         assert db.get_many([first, last]) == {first: b"new", last: b"new"}
         db.put_many(dict.fromkeys(keys, "again"))
         assert dict(db.scan()) == dict.fromkeys(keys, b"again")
+
+
+def test_each_node_gets_a_part_of_a_thousand_keys_and_a_table_stays_whole(tmp_path):
+    options = "--nodes", "3", "--partition", "range"
+    with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin, world.client(timeout=30) as db:
+        rows = {b"city:%04d" % number: b"name" for number in range(1000)}
+
+        def keys_by_node():
+            counts = Counter()
+            for shard in admin.shards("default"):
+                counts[shard.node] += sum(shard.start <= key < (shard.stop or b"~") for key in rows)
+            return counts
+
+        admin.create_keyspace("shop", partition="range")
+        with world.client(keyspace="shop", timeout=30) as shop:
+            shop.table("orders", Order, key="number").put_many([*map(Order, range(2000))])
+        db.put_many(rows)
+        until(lambda: len(keys_by_node()) == 3, timeout_s=60)
+        assert min(keys_by_node().values()) >= 250
+        world.run("cluster", "add-node")
+        assert keys_by_node()["node-4"] >= 150
+        assert dict(db.scan()) == rows and len(admin.shards("shop")) == 1
 
 
 def test_the_commands_and_the_status_name_a_tag_that_cannot_be_shared(tmp_path):

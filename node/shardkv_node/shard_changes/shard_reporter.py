@@ -15,6 +15,7 @@ from time import monotonic, thread_time, time_ns
 from typing import Any
 
 from shardkv import __version__
+from shardkv.base import sizing
 from shardkv.base.control_groups import cpu_quota
 from shardkv.base.sizing import SHARED_BYTES_MIN
 from shardkv.control.balance.load_split import LoadSplit
@@ -32,6 +33,7 @@ from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.live_rows import LiveRows
 from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of, tail_bound
 from shardkv_node.runtime.node_context import NodeContext
+from shardkv_node.shard_changes.part_bounds import Census, take_census
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
 from shardkv_node.shard_changes.sampler import Sampler
@@ -49,7 +51,7 @@ MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 """Size from which the middle key of a shard is determined (range keyspaces only), since that may read from disk."""
 MIDDLE_KEY_AGE_MAX_S = 30.0
 MIDDLE_KEY_CHANGE_MAX = 1 / 16
-"""The middle key is determined again after that time, and whenever the size has changed by this share."""
+"""The middle key and the census are renewed after that time, and whenever the size has changed by this share."""
 LIVE_SHARE_MIN = 3 / 4
 """With fewer live bytes, the middle key comes from their samples instead of the indexes of the tables."""
 WAIT_MS_MAX = 10_000
@@ -94,6 +96,11 @@ class _ShardStats:
     middle_at: float = 0.0
     middle_of_bytes: int = 0
     """When `middle` was determined, and the size at that time."""
+    census: Census = field(default_factory=Census)
+    census_at: float = 0.0
+    census_of_rows: int = 0
+    census_of_version: int = 0
+    """When `census` was taken, and the rows and the last version of the tablet at that time."""
     grows_at_one_end: bool = False
     has_rows: bool = False
     mean_ops: _Mean = field(default_factory=_Mean)
@@ -229,6 +236,7 @@ class ShardReporter:
         try:
             if stats.bytes >= MIDDLE_KEY_SHARD_BYTES_MIN:
                 self._update_middle(rows, size.data_bytes, stats)
+            self._update_census(tablet, size.rows, stats)
             if document.awaits_data and stats.bytes and not stats.has_rows:
                 # The size proves nothing: after a split, it includes shared blocks that have no row of this shard.
                 page = self._store.scan_page([tablet], b"", None, limit=1, keys_only=True, shards=[document])
@@ -254,6 +262,16 @@ class ShardReporter:
             middle = rows.middle() if stats.bytes < LIVE_SHARE_MIN * written_bytes and rows.is_current else None
             stats.middle = middle = middle or self._store.tablets.middle_key(rows.tablet.number)
             stats.grows_at_one_end = middle is not None and grows_at_one_end(rows.tablet, middle)
+
+    def _update_census(self, number: int, rows: int, stats: _ShardStats) -> None:
+        if not 0 < stats.bytes < sizing.RANGE_SPLIT_BYTES_MIN:
+            stats.census, stats.census_of_rows = Census(rows if stats.bytes else 0), 0
+            return
+        now, tablet = monotonic(), self._store.tablets.find(number)
+        is_old = tablet.last_version != stats.census_of_version and now - stats.census_at > MIDDLE_KEY_AGE_MAX_S
+        if is_old or abs(rows - stats.census_of_rows) > MIDDLE_KEY_CHANGE_MAX * stats.census_of_rows:
+            stats.census_at, stats.census_of_rows, stats.census_of_version = now, rows, tablet.last_version
+            stats.census = take_census(tablet, self._store.groups.last_version)
 
     def _keyspace_of(self, shard: int) -> KeyspaceView | None:
         topology = self._context.views.newest
@@ -356,6 +374,8 @@ class ShardReporter:
             has_rows=stats.has_rows,
             tail=tail,
             expires=expires,
+            keys=stats.census.keys,
+            part_bounds=stats.census.part_bounds,
         )
 
     def _tail(self, number: int, stats: _ShardStats) -> tuple[bytes | None, bool]:

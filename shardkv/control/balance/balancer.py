@@ -264,8 +264,10 @@ def _leeway(cluster: ClusterState) -> dict[str, int]:
 
 
 def _is_lopsided(cluster: ClusterState, layout: Layout, moves: list[Move]) -> bool:
-    """Whether these moves narrow a wide gap in size. Ascending keys close it without them, by their tails."""
+    """Whether these moves give out parts, or narrow a wide gap in size. Ascending keys close that by their tails."""
     first = moves[0]
+    if first.reason == "part":
+        return True
     keyspace = layout.shards[first.shard].keyspace
     if first.bytes <= EMPTY_BYTES or any(job.args.get("tail") == keyspace for job in size_splits(cluster.topology)):
         return False
@@ -327,6 +329,8 @@ def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
             widest = max(moves, key=lambda move: layout.fill(move.source) - layout.fill(move.target))
             source, target = (_holdings(cluster, layout, name) for name in (widest.source, widest.target))
             return f"Size is uneven: {source}, and {target}."
+        case "part":
+            return f"Node {first.target} gets its part of keyspace {layout.shards[first.shard].keyspace}."
         case "keyspace":
             name = layout.shards[first.shard].keyspace
             if layout.shards[first.shard].is_light:

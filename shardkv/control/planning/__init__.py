@@ -4,7 +4,7 @@
     layout                          the copies on each node, and the order of the goals for placing one
     placement                       the nodes of new shards
     draft                           a plan in the making, with the checks that every move must pass
-    urgent_moves, size_moves, keyspace_moves, peer_moves, load_moves
+    urgent_moves, size_moves, part_moves, keyspace_moves, peer_moves, load_moves
                                     the moves for each goal
     gatherers                       the nodes on which primaries gather
     planner                         the plans that previews, jobs and the automatic balance all use

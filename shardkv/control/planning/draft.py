@@ -17,11 +17,12 @@ from shardkv.control.planning.copysets import Copyset
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.topology.documents import PlannedMove
 
-Reason = Literal["zone", "host", "room", "keyspace", "size", "load", "peers", "growth"]
+Reason = Literal["zone", "host", "room", "part", "keyspace", "size", "load", "peers", "growth"]
 REASONS: dict[Reason, str] = {
     "zone": "replicas share a zone",
     "host": "replicas share a host",
     "room": "a disk is nearly full",
+    "part": "another node lacks a part of its keyspace",
     "keyspace": "its keyspace is unevenly spread",
     "size": "sizes are uneven",
     "load": "load is uneven",

@@ -55,7 +55,7 @@ def move_tail(draft: PlanDraft, shard: ShardLoad, gap_bytes: int) -> None:
             if (stored[target] + gap_bytes) / fair[target] > stored[source] / fair[source]:
                 break
             is_full = layout.fill(target) > max(1 + draft.slack, layout.fill(source))
-            if not is_full and _may_move(draft, shard, source, target):
+            if not is_full and may_move(draft, shard, source, target):
                 draft.move(shard, [(source, target)], "growth")
                 shard = shard.moved(source, target)
                 break
@@ -68,7 +68,7 @@ def _deal(draft: PlanDraft, keyspace: str) -> bool:
         wanted = (layout.fill(source) - layout.fill(target)) * layout.shares[target] / 2
         shards = [each for each in layout.keyspace_shards[keyspace].values() if source in each.holders]
         for shard in sorted(shards, key=lambda each: (abs(layout.weight(each) - wanted), each.shard)):
-            if draft.is_free(shard.shard) and layout.is_typical(shard) and _may_move(draft, shard, source, target):
+            if draft.is_free(shard.shard) and layout.is_typical(shard) and may_move(draft, shard, source, target):
                 draft.move(shard, [(source, target)], "keyspace")
                 return True
     return False
@@ -150,7 +150,7 @@ def _exchange(draft: PlanDraft, keyspace: str, source: str, target: str) -> bool
         shards = [each for each in shards if pair[0] in each.holders and not each.is_light]
         shards = [each for each in shards if each.shard not in chosen and evens_out(each, *pair)]
         shards.sort(key=lambda each: (abs(each.bytes - (abs(weight) or wanted)), each.shard))
-        shard = next((each for each in shards if draft.is_free(each.shard) and _may_move(draft, each, *pair)), None)
+        shard = next((each for each in shards if draft.is_free(each.shard) and may_move(draft, each, *pair)), None)
         if shard is None:
             return False
         sign, chosen[shard.shard] = 1 if pair[0] == source else -1, pair
@@ -170,11 +170,13 @@ def _stays_even(draft: PlanDraft, node: str, added: int) -> bool:
     return abs(layout.fill(node, added) - 1) <= max(slack, abs(layout.fill(node) - 1))
 
 
-def _may_move(draft: PlanDraft, shard: ShardLoad, source: str, target: str) -> bool:
+def may_move(draft: PlanDraft, shard: ShardLoad, source: str, target: str) -> bool:
+    """Whether the move of one copy does no harm to the other goals, apart from size."""
     origin, pairs = shard.copyset, [(source, target)]
     return (
         draft.is_available(origin)
         and may_leave(draft, origin, source, target)
+        and draft.layout.keeps_parts(shard, [source], [target])
         and not exceeds_peers(draft, replaced(origin, source, target))
         and draft.has_room(shard, pairs, AMPLE)
         and not draft.overloads(shard, pairs)

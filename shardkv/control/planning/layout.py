@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base import sizing
 from shardkv.control.planning.copysets import COPYSETS_PER_NODE, Copyset, Copysets
 from shardkv.control.planning.disks import AMPLE, Disks
 from shardkv.control.planning.sites import NodeSite
@@ -44,6 +45,8 @@ class ShardLoad(msgspec.Struct, frozen=True):
     followers: tuple[str, ...] = ()
     stored_bytes: int | None = None
     keyspace: str = ""
+    keys: int = 0
+    """About how many keys it has, if it is a range shard."""
 
     @property
     def disk_bytes(self) -> int:
@@ -53,6 +56,11 @@ class ShardLoad(msgspec.Struct, frozen=True):
     @property
     def is_light(self) -> bool:
         return self.bytes < LIGHT_BYTES
+
+    @property
+    def is_small_part(self) -> bool:
+        """Whether it can go to a node that lacks a part of its keyspace, whatever that does to the sizes."""
+        return sizing.is_part(self.keys) and self.bytes < sizing.RANGE_SPLIT_BYTES_MIN
 
     @property
     def holders(self) -> tuple[str, ...]:
@@ -73,7 +81,7 @@ class ShardLoad(msgspec.Struct, frozen=True):
     def placed(self, holders: Iterable[str]) -> ShardLoad:
         """Return the shard on these nodes, of which the first is the primary."""
         node, *followers = holders
-        return ShardLoad(self.shard, node, self.bytes, self.ops_s, tuple(followers), self.stored_bytes, self.keyspace)
+        return msgspec.structs.replace(self, node=node, followers=tuple(followers))
 
 
 class Layout:
@@ -96,6 +104,9 @@ class Layout:
         """By keyspace: its shards, and the size of their copies on each node."""
         self.light: defaultdict[str, defaultdict[str, int]] = defaultdict(lambda: defaultdict(int))
         """By keyspace: the number of copies of its light shards on each node."""
+        self.keys: dict[str, int] = {}
+        self.parts: dict[str, Counter[str]] = {}
+        """By range keyspace that has parts: their keys, and the number of their copies on each node."""
         self.spread = Spread({}, ())
         self.disks = Disks({}, (), {}, {})
         self.shares: dict[str, float] = {}
@@ -155,6 +166,8 @@ class Layout:
             self.stored[node] += size
             self.on_disk[node] += disk_bytes
             self.held[node] += sign
+        if shard.keys and sizing.is_part(shard.keys):
+            self._count_part(shard, sign)
         self.ops[shard.node] += sign * shard.ops_s
         self._bytes_by_copies[len(holders)] += size
         self._shards_by_copies[len(holders)] += sign
@@ -164,6 +177,24 @@ class Layout:
         del self.led[shard.node][shard.shard], keyspace_shards[shard.shard]
         if not keyspace_shards:
             del self.keyspace_bytes[shard.keyspace], self.keyspace_shards[shard.keyspace], self.light[shard.keyspace]
+
+    def _count_part(self, shard: ShardLoad, sign: int) -> None:
+        name = shard.keyspace
+        self.keys[name] = self.keys.get(name, 0) + sign * shard.keys
+        self.parts.setdefault(name, Counter()).update(dict.fromkeys(shard.holders, sign))
+        if not self.keys[name]:
+            del self.keys[name], self.parts[name]
+
+    def is_spread(self, keyspace: str) -> bool:
+        """Whether each node is due a part of a keyspace. It may have a few keys less than at its first split."""
+        return 4 * self.keys.get(keyspace, 0) >= 3 * sizing.SPREAD_KEYS
+
+    def keeps_parts(self, shard: ShardLoad, sources: Iterable[str], targets: Iterable[str]) -> bool:
+        """Whether copies of a shard can move between these nodes without giving `part_moves` one to take back."""
+        if not shard.is_small_part or not self.is_spread(shard.keyspace):
+            return True
+        held, due = self.parts[shard.keyspace], len(shard.holders)
+        return all(held[name] > due for name in sources) or all(held[name] < due for name in targets)
 
     def _is_crowded(self, copyset: Copyset) -> bool:
         return len(copyset) > 1 and bool(self.spread.nodes) and self.spread.is_crowded(copyset)

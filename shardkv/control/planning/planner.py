@@ -18,6 +18,7 @@ from shardkv.control.planning.keyspace_moves import spread_keyspaces
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.layout import ShardLoad as ShardLoad
 from shardkv.control.planning.load_moves import even_load
+from shardkv.control.planning.part_moves import give_parts
 from shardkv.control.planning.peer_moves import find_backbone, tidy_peers
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.planning.size_moves import even_sizes
@@ -26,7 +27,13 @@ from shardkv.topology.documents import PlannedMove
 
 ASSUMED_BYTES_S = 100_000_000
 """Transfer rate assumed for an ETA if no rate is set."""
-BALANCING = {"keyspace": spread_keyspaces, "size": even_sizes, "load": even_load, "peers": tidy_peers}
+BALANCING = {
+    "part": give_parts,
+    "keyspace": spread_keyspaces,
+    "size": even_sizes,
+    "load": even_load,
+    "peers": tidy_peers,
+}
 ROUNDS_MAX = 10
 """A rebalance plans again on its own result until nothing is left to do, at most this often."""
 ROUND_SHARDS_MAX = 2_000
@@ -185,6 +192,7 @@ def pursue_goals(draft: PlanDraft) -> None:
     if "room" in draft.goals:
         make_room(draft)
     if draft.only_to is not None:
+        give_parts(draft)
         spread_keyspaces(draft)
         even_sizes(draft)
     elif not draft.is_over:

@@ -195,6 +195,7 @@ def _pick(
     sources = [name for name in origin if name not in destination]
     targets = [name for name in destination if name not in origin]
     shards = (shard for shard in shards if not shard.is_light or _light_may_move(draft, shard, sources, targets))
+    shards = (shard for shard in shards if draft.layout.keeps_parts(shard, sources, targets))
     for shard in islice(shards, SHARDS):
         pairs = draft.pairs(shard, destination)
         if draft.has_room(shard, pairs, AMPLE) and not draft.overloads(shard, pairs):

@@ -6,6 +6,8 @@ from shardkv.metrics import Latency, Pressure
 from shardkv.topology.documents import TopologyBound
 from shardkv.version import __version__
 
+PartBounds = tuple[bytes, bytes]
+
 
 class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     """One shard that a node serves."""
@@ -34,6 +36,10 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     are. Only sent with a `middle`."""
     expires: bool = False
     """Whether the newest row has a TTL. Only sent with a `tail`."""
+    keys: int = 0
+    """About how many keys a range shard has."""
+    part_bounds: PartBounds | None = None
+    """For a small range shard: bounds near a third and a half of its keys that cut no table, log or tag."""
 
     @property
     def steady_ops_s(self) -> float:

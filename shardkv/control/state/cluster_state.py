@@ -253,7 +253,9 @@ class ClusterState:
         target = change.target if change is not None else ""
         followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
         ops_s = 0.0 if self.is_gathered and shard.replicated else report.steady_ops_s
-        load = ShardLoad(shard.id, shard.node, report.bytes, ops_s, followers, report.stored_bytes, shard.keyspace)
+        load = ShardLoad(
+            shard.id, shard.node, report.bytes, ops_s, followers, report.stored_bytes, shard.keyspace, report.keys
+        )
         return load.moved(change.leaving or shard.node, target) if change is not None and target else load
 
     def loads(self, *, planned: bool = False) -> list[ShardLoad]:

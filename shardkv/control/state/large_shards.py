@@ -5,14 +5,16 @@ range shards early cuts no queue or log.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import Any
 
 from shardkv.base.units import size_text
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport
-from shardkv.control.state.balance_holds import is_automatic, is_balancing, shards_of, size_splits
+from shardkv.control.state.balance_holds import is_automatic, is_balancing, is_pinned, shards_of, size_splits
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.first_splits import first_splits
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.shard_sizes import SizeLimits, are_sizes_awaited
 from shardkv.topology.documents import HASH_TOKENS, JobDocument, ShardDocument, TopologyBound
@@ -62,6 +64,23 @@ def due_splits(
             yield {"shard": shard.id, "reason": f"Shard {shard.id} has grown to {size_text(report.bytes)}."} | place
 
 
+def due_first_splits(
+    cluster: ClusterState, limits: SizeLimits, wall_ms: int, nodes: Sequence[str], *, is_command: bool
+) -> Iterator[dict[str, Any]]:
+    """Yield those of `first_splits` for these nodes that can start. `is_command`: an operator wants them even."""
+    reports = (report for last in cluster.last_reports.values() for report in last.shards.values())
+    if not cluster.settings.auto_split or not any(report.part_bounds for report in reports):
+        return
+    topology, busy = cluster.topology, None
+    for args in first_splits(cluster, limits, len(nodes), _overfull_nodes(cluster, nodes) if is_command else ()):
+        if busy is None:
+            busy = reserved_shards(cluster, wall_ms) | {move.shard for move in cluster.pending_moves()}
+        shard = topology.shards[args["shard"]]
+        is_free = shard.id not in busy and not has_catch_up(cluster, shard) and not is_pinned(topology, shard)
+        if is_free and is_inside(shard, args["at"]):
+            yield args
+
+
 def split_place(cluster: ClusterState, shard: ShardDocument, general_bytes: int) -> dict[str, Any] | None:
     """Return the arguments that say where to split a large shard; None if one token or tag has most of it.
 
@@ -107,7 +126,8 @@ def awaits_plan(job: JobDocument) -> bool:
 def splits_before_moves(cluster: ClusterState, nodes: Sequence[str], wall_ms: int) -> list[int]:
     """Return the range shards whose split a plan for these nodes should await, and the halves without a report."""
     topology, limits = cluster.topology, SizeLimits(cluster, len(nodes))
-    numbers = [args["shard"] for args in due_splits(cluster, limits, wall_ms, nodes)]
+    first = due_first_splits(cluster, limits, wall_ms, nodes, is_command=True)
+    numbers = [args["shard"] for args in chain(due_splits(cluster, limits, wall_ms, nodes), first)]
     for job in size_splits(topology):
         if job.state in ("planned", "running"):
             # The job ends a moment after its halves have replaced the shard.
@@ -116,7 +136,7 @@ def splits_before_moves(cluster: ClusterState, nodes: Sequence[str], wall_ms: in
         elif abs(wall_ms - job.ended_ms) < cluster.settings.away_ms:
             halves = filter(None, map(topology.shards.get, job.done))
             numbers += [half.id for half in halves if not _is_measured(cluster, half)]
-    shards = filter(None, map(topology.shards.get, numbers))
+    shards = filter(None, map(topology.shards.get, {*numbers}))
     ranges = (shard for shard in shards if isinstance(shard.start, bytes) and cluster.is_up(shard.node))
     return sorted(shard.id for shard in ranges if len(cluster.in_sync(shard)) >= shard.min_isr)
 

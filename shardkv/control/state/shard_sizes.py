@@ -31,9 +31,11 @@ class SizeLimits:
     """The limits of each keyspace. `nodes`: how many will share the data; by default the active ones."""
 
     def __init__(self, cluster: ClusterState, nodes: int = 0) -> None:
-        self._cluster, self._nodes = cluster, nodes
-        self._splits_early = splits_early(cluster.settings)
+        self._cluster = cluster
+        self.nodes = nodes or len(active_nodes(cluster.topology)) or 1
+        self.splits_early = splits_early(cluster.settings)
         self._by_keyspace: dict[str, ShardSizes] = {}
+        self._keys: dict[str, int] = {}
         self.general = shard_sizes(cluster)
         """The limits of hash keyspaces, and the highest of range keyspaces."""
         self.has_grown = self.general.split_bytes > cluster.settings.split_bytes
@@ -47,7 +49,7 @@ class SizeLimits:
 
     def _sizes_of(self, keyspace: str) -> ShardSizes:
         view = self._cluster.topology.keyspaces.get(keyspace)
-        if not self._splits_early or view is None or view.partition != "range":
+        if not self.splits_early or view is None or view.partition != "range":
             return self.general
         by_keyspace, node_bytes = self._stored
         size = range_split_size(self.general.split_bytes, node_bytes, by_keyspace[keyspace], has_grown=self.has_grown)
@@ -59,7 +61,19 @@ class SizeLimits:
         split_bytes = self.of(keyspace).split_bytes
         if split_bytes == self.general.split_bytes or self._stored[0][keyspace] < RANGE_SPLIT_BYTES_MIN:
             return split_bytes
-        return min(split_bytes, max(SHARED_BYTES_MIN, self._stored[1] // RANGE_NODE_PARTS))
+        return min(split_bytes, max(SHARED_BYTES_MIN, self.node_part_bytes))
+
+    @property
+    def node_part_bytes(self) -> int:
+        """The size up to which shards are small enough to even out the nodes."""
+        return self._stored[1] // RANGE_NODE_PARTS
+
+    def keys_of(self, keyspace: str) -> int:
+        """Return about how many keys a range keyspace has."""
+        if keyspace not in self._keys:
+            shards = self._cluster.topology.keyspaces[keyspace].shards
+            self._keys[keyspace] = sum(self._cluster.measurement_of(shard).keys for shard in shards)
+        return self._keys[keyspace]
 
     @cached_property
     def _stored(self) -> tuple[Counter[str], int]:
@@ -69,7 +83,7 @@ class SizeLimits:
             size = 0 if shard.dropped else cluster.measurement_of(shard).bytes
             by_keyspace[shard.keyspace] += size
             total += size * len(shard.replicas)
-        return by_keyspace, total // (self._nodes or len(active_nodes(cluster.topology)) or 1)
+        return by_keyspace, total // self.nodes
 
 
 def shard_sizes(cluster: ClusterState) -> ShardSizes:

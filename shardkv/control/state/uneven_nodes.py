@@ -69,9 +69,8 @@ def _remedy(cluster: ClusterState, shard: ShardDocument, limits: SizeLimits) -> 
             f"over several. Otherwise {by_hand}."
         )
     if report.bytes < SHARED_BYTES_MIN:
-        return (
-            f"Shards below {size_text(SHARED_BYTES_MIN)} are not split automatically. Wait for more data, or {by_hand}."
-        )
+        least = size_text(SHARED_BYTES_MIN)
+        return f"Shards below {least} are not split for their size. Wait for more data, or {by_hand}."
     if report.middle is None:
         return "It has too few keys to be split. Divide its large values over more keys."
     if not settings.auto_split:

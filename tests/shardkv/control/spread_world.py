@@ -3,11 +3,12 @@
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict
 
-from shardkv.base.sizing import SHARED_BYTES_MIN, SPLIT_NODE_PARTS
+from shardkv.base.sizing import PART_KEYS, RANGE_SPLIT_BYTES_MIN, SHARED_BYTES_MIN, SPLIT_NODE_PARTS
 from shardkv.control.commands.commands import plan
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.status.balance_advice import balance_notes
 from shardkv.limits import MIB
+from shardkv.topology.tokens import tag_range
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -90,14 +91,18 @@ class SpreadWorld(ReplicaWorld):
     def _report(self, shard):
         rows, keys = self._rows(shard), self.keys[shard.keyspace]
         size = len(rows) * self.row_bytes if isinstance(shard.start, bytes) else self.hash_shard_bytes
+        counted = {"stored_bytes": size, "keys": len(rows)}
+        if size < RANGE_SPLIT_BYTES_MIN and len(rows) >= 2 * PART_KEYS:
+            bounds = keys[rows[max(PART_KEYS, len(rows) // 3)]], keys[rows[len(rows) // 2]]
+            counted["part_bounds"] = None if any(map(tag_range, bounds)) else bounds
         if size < SHARED_BYTES_MIN or len(rows) < 2:
-            return ShardReport(shard.id, size, stored_bytes=size)
+            return ShardReport(shard.id, size, **counted)
         newest, expires = self.newest.get(shard.keyspace, ((), False))
         own = [key for key in newest if keys[rows[0]] <= key <= keys[rows[-1]]]
         tail = max(own) + b"\0" if own and min(own) >= keys[rows[len(rows) * 7 // 8]] else None
         tail = min(own) if own and max(own) < keys[rows[len(rows) // 8]] else tail
         middle = keys[rows[len(rows) // 2]]
-        return ShardReport(shard.id, size, middle=middle, stored_bytes=size, tail=tail, expires=expires)
+        return ShardReport(shard.id, size, middle=middle, tail=tail, expires=expires, **counted)
 
     def _next(self, shard):
         after = super()._next(shard)

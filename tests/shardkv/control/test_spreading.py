@@ -38,7 +38,7 @@ def loaded(mib, *, nodes=3, prefix=b"event:", shape=None, **options):
     return world
 
 
-def test_a_small_keyspace_stays_one_shard():
+def test_a_keyspace_of_few_keys_stays_one_shard():
     world = loaded(30)
     world.tick(30)
     world.add_nodes(1)
@@ -89,7 +89,7 @@ def test_each_of_many_new_nodes_gets_its_share_or_the_cause_is_named(mib, added,
     moves = [(move.shard, move.source) for job in world.jobs if job.kind == "add" for move in job.moves]
     assert {source for _, source in moves}.isdisjoint(names), "A copy has moved twice."
     for text in world.preview().uneven, world.notes():
-        assert least >= 0.9 or "Shards below 8.4 MB are not split automatically. Wait for more data, or run" in text
+        assert least >= 0.9 or "Shards below 8.4 MB are not split for their size. Wait for more data, or run" in text
 
 
 @pytest.mark.parametrize(("rows", "row_bytes"), [(1, 16 * MIB), (4, MIB)], ids=["one large value", "has shrunk"])

@@ -1,0 +1,61 @@
+"""The bounds of first splits divide the keys, and cut no table, queue, log or tag."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from shardkv.wire.appends import stamped, stand_in
+from shardkv_node.engine.rows.columns import make_version
+from shardkv_node.shard_changes.part_bounds import take_census
+from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.store_driver import TINY, commit, open_store
+
+ROOMY = replace(TINY, memtable_bytes_max=1 << 22, block_bytes=4096, table_bytes_max=1 << 20)
+LAST_VERSION = make_version(2, 0)
+GROUPS = {
+    b"m:{tag}": [b"m:{tag}:%d" % number for number in range(1000)],
+    b"m:": [stamped(stand_in(b"m:", 0), make_version(1, number)) for number in range(1000)],
+    b"mail:": [b"mail:!definition", *(b"mail:{d%d#}" % number for number in range(1000))],
+}
+PLACES = pytest.mark.parametrize("value_bytes", [None, 5, 300], ids=["in memory", "few blocks", "many blocks"])
+
+
+def census_of(keys, value_bytes, deleted=()):
+    store = open_store(CrashVfs(), ROOMY)
+    tablet = store.tablets.create(b"t")
+    commit(store, tablet, [(key, bytes(value_bytes or 1)) for key in keys])
+    if value_bytes:
+        store.freezer.flush()
+    if deleted:
+        commit(store, tablet, [(key, None) for key in deleted])
+    return take_census(store.tablets.find(tablet), LAST_VERSION)
+
+
+@PLACES
+@pytest.mark.parametrize("digits", [20, 32])
+def test_random_ids_are_counted_and_divided_by_short_bounds(value_bytes, digits):
+    rng = random.Random(1)
+    keys = [b"session:%0*x" % (digits, rng.getrandbits(4 * digits)) for _ in range(1000)]
+    count, bounds = census_of(keys, value_bytes)
+    assert 940 <= count <= 1060
+    assert [sum(key < bound for key in keys) for bound in bounds] == pytest.approx([333, 500], abs=90)
+    assert max(map(len, bounds)) <= len(b"session:") + 4
+
+
+@PLACES
+@pytest.mark.parametrize("prefix", GROUPS)
+def test_a_group_is_never_cut(value_bytes, prefix):
+    assert census_of(GROUPS[prefix], value_bytes).part_bounds is None
+    others = [b"%c%03d" % (letter, number) for letter in b"az" for number in range(150)]
+    assert {*census_of(GROUPS[prefix] + others, value_bytes).part_bounds} <= {b"m", b"z"}
+
+
+def test_keys_that_only_look_like_those_of_a_table_are_divided():
+    assert census_of(GROUPS[b"mail:"][1:], None).part_bounds is not None
+
+
+@PLACES
+def test_deleted_keys_give_no_bound(value_bytes):
+    keys = [b"%04d" % number for number in range(1000)]
+    assert census_of(keys, value_bytes, deleted=keys).part_bounds is None
