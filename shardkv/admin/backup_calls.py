@@ -1,13 +1,15 @@
 """The methods of `Admin` for backups. `shardkv.backup` lists, verifies and prunes them."""
 
 import dataclasses
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 
-from shardkv.admin.admin_connection import AdminConnection
+from shardkv.admin.admin_connection import TIME_LEFT, AdminConnection
 from shardkv.client.core.endurance import Endurance
 from shardkv.errors import InvalidArgument
 from shardkv.write_batch import Text, pack_text
-lazy from shardkv.backup.cluster import Cluster
+lazy from shardkv.backup.cluster import RETRIED, Cluster
 lazy from shardkv.backup.create import checked_keyspaces, create
 lazy from shardkv.backup.following.follow import Following, Stop, follow
 lazy from shardkv.backup.following.history import unfollow, unfollow_location
@@ -16,14 +18,34 @@ lazy from shardkv.backup.location.key_file import KeyFile, with_key
 lazy from shardkv.backup.location.repository import Location
 lazy from shardkv.backup.restoring.request import Keyspaces, RestoreRequest
 lazy from shardkv.backup.restoring.restore import restore
-lazy from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
+lazy from shardkv.backup.results import Backup, OnProgress, Progress, Restored, RestorePlan
+lazy from shardkv.backup.time_limit import LimitReached, TimeLimit
 lazy from shardkv.backup.times import When
-lazy from shardkv.backup.transfer import ignore
-lazy from shardkv.base.units import Ttl
+lazy from shardkv.base.units import Ttl, to_timeout_s
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.core.target import Target
 lazy from shardkv.control.status.status import Status
 lazy from shardkv.limits import Limits
+
+_LIMIT: ContextVar[TimeLimit] = ContextVar("backup_limit")
+
+
+@contextmanager
+def limited_to(timeout: float | None) -> Iterator[None]:
+    """Limit the backups and restores of a block. Raises DeadlineExceeded, with the state that they leave."""
+    if timeout is None:
+        yield
+        return
+    limit = TimeLimit(to_timeout_s(timeout, 0))
+    try:
+        with _LIMIT.set(limit), TIME_LEFT.set(limit.left_s):
+            yield
+    except LimitReached:
+        raise limit.error() from None
+    except RETRIED as error:
+        if limit.is_interrupting and limit.is_up:  # it has shortened the last request
+            raise limit.error() from error
+        raise
 
 
 class BackupCalls:
@@ -43,8 +65,9 @@ class BackupCalls:
 
     def _backup_client(self, keyspace: str) -> Client[bytes]:
         """Return a client that can move the largest keys and values of the cluster, and outlasts an overload."""
-        client = self._client(keyspace, self._for_backup(0, None).limits())
-        client._endurance = Endurance()
+        cluster = self._for_backup(0, None)
+        client = self._client(keyspace, cluster.limits())
+        client._endurance = Endurance(cluster.limit.ends_at)
         return client
 
     def create_backup(
@@ -56,18 +79,21 @@ class BackupCalls:
         rate_bytes_s: int = 0,
         on_progress: OnProgress | None = None,
         key_file: KeyFile | None = None,
+        timeout: float | None = None,
     ) -> Backup:
         """Save all keyspaces as of one moment, with users and settings, while the cluster serves.
 
         `keyspaces`: save only these; the others may then be unavailable. `full`: also copy the files that the location
         already has. `rate_bytes_s`: for all nodes together; 0: no limit. `key_file`: encrypt a new location with
-        this key, which every later call then needs.
+        this key, which every later call then needs. `timeout`: the limit on the whole call, in seconds. Default: none.
 
-        Raises StorageError if the location cannot be written, StoreLocked if another backup or prune is using it.
+        Raises StorageError if the location cannot be written, StoreLocked if another backup or prune is using it, and
+        DeadlineExceeded at the limit. The next call then reuses the files that were copied.
         """
         location = with_key(location, key_file)
-        cluster, chosen = self._for_backup(rate_bytes_s, on_progress), checked_keyspaces(keyspaces)
-        return create(cluster, location, full=full, keyspaces=chosen, client=self._backup_client)
+        with limited_to(timeout):
+            cluster, chosen = self._for_backup(rate_bytes_s, on_progress), checked_keyspaces(keyspaces)
+            return create(cluster, location, full=full, keyspaces=chosen, client=self._backup_client)
 
     def follow_backup(
         self,
@@ -142,6 +168,7 @@ class BackupCalls:
         key_file: KeyFile | None = None,
         try_anyway: bool = False,
         allow_deleted_keys: bool = False,
+        timeout: float | None = None,
     ) -> Restored:
         """Restore all keyspaces, or one `keyspace`, optionally `as_name`. A keyspace in the URL counts as `keyspace`.
 
@@ -169,6 +196,8 @@ class BackupCalls:
         `try_anyway`: only warn if the restore does not seem to fit on the disks, instead of raising DiskFull. The check
         takes the rows of one file for equally large, so it asks for too much if mainly large values were just deleted.
 
+        `timeout`: the limit on the whole call, in seconds. Default: none. DeadlineExceeded then says what has changed.
+
         Raises InvalidArgument, with the choices, if it is unclear which state is meant, and StorageError if the backup
         is damaged. After any error, the same call continues the restore.
         """
@@ -182,10 +211,18 @@ class BackupCalls:
         what = (id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost)
         request = RestoreRequest(*what, try_anyway, allow_deleted_keys)
         keyspaces = Keyspaces(self._backup_client, self._create_like, self.drop_keyspace)
-        return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
+        with limited_to(timeout):
+            return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:
-        return Cluster(self._connection, self._timeout_s, rate_bytes_s, on_progress or ignore, self._secret_file)
+        limit = _LIMIT.get(None) or TimeLimit()
+
+        def report(progress: Progress) -> None:
+            if on_progress is not None:
+                on_progress(progress)
+            limit.left_s()
+
+        return Cluster(self._connection, self._timeout_s, rate_bytes_s, report, self._secret_file, limit)
 
     def _create_like(self, name: str, saved: SavedKeyspace) -> None:
         self.create_keyspace(

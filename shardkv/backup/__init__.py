@@ -7,6 +7,7 @@ docs/backup-rules.md has the exact behavior of each command.
     results, times        what the functions return, and the times that users pass
     location              the stored formats, and access to them
     cluster, cut          reach the nodes, and pin all shards at one moment
+    time_limit            ends a whole backup or restore
     caches                finds the caches that backups must have
     followers             chooses the replica of each shard whose files the location has
     create                takes a backup

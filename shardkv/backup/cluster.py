@@ -4,12 +4,13 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import msgspec
 
 from shardkv.backup.results import OnProgress
+from shardkv.backup.time_limit import TimeLimit
 from shardkv.base.outages import OutagePolicy
 from shardkv.base.retrying import retry
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
@@ -110,6 +111,8 @@ class Cluster:
     on_progress: OnProgress
     secret_file: str = ""
     """The path of the secret that the connection has, if any."""
+    limit: TimeLimit = field(default_factory=TimeLimit)
+    """For the whole command. Each admin request and each report of progress checks it."""
 
     def __post_init__(self) -> None:
         if self.rate_bytes_s < 0:

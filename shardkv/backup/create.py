@@ -113,6 +113,8 @@ def create(
                 report(Progress("preparing", warning=concern))
         is_free = for_series and format.number_of(for_series) > repository.last_number
         id = for_series if is_free else format.new_id(repository.last_number + 1)
+        hint = "Repeat the command. Without --full, it reuses the files that were copied."
+        cluster.limit.leaves(f"Backup {id} is incomplete. The earlier ones are unchanged.", hint)
         run = _BackupRun(cluster, repository, check_lock, id, full=full)
         if warning := _other_history(run.earlier, topology, objects.location):
             report(Progress("preparing", warning=warning))
@@ -180,6 +182,7 @@ class _BackupRun:
             with suppress(StorageError):
                 self._tidy_up()
             raise
+        self._cluster.limit.lift()
         objects.write(format.name_in(self._id, format.MANIFEST), [data])
         self._check_lock()
         objects.write(format.record_of(self._id, format.COMPLETE), [])

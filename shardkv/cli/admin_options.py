@@ -84,7 +84,7 @@ def with_admin[**P, R](command: Callable[Concatenate[Admin, P], R]) -> Callable[
     def with_connection(ctx: click.Context, /, *args: Any, **options: Any) -> R:
         address = ctx.meta[ADDRESS] = router_address(ctx, options.pop("router"), options.pop("data_dir"))
         timeout_s = options.pop("timeout")
-        if ctx.get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT:
+        if timeout_s is None or ctx.get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT:
             timeout_s = address.option("timeout") or REQUEST_TIMEOUT_S
         with (
             Admin(address, timeout=timeout_s) as admin,

@@ -85,7 +85,8 @@ class CommandRun:
     def command(self, *words, must_succeed=True, keyspace=KEYSPACE):
         """Return whether it has succeeded, and keep its output in `printed`."""
         words = [*map(str, words), *(("--keyspace", keyspace) if keyspace else ())]
-        code, self.printed = forked_command(*words, "--router", self.world.address, "--timeout", "60")
+        timeout = "600" if words[0] == "backup" else "60"  # for the whole command, or for each request
+        code, self.printed = forked_command(*words, "--router", self.world.address, "--timeout", timeout)
         print("$ shardkv", *words, f"[{code}]\n{self.printed}")
         self.outcomes[words[1] if words[0] == "backup" else words[0], code == 0] += 1
         assert code == 0 or not must_succeed, "The command has no reason to fail."

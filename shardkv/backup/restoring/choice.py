@@ -340,7 +340,7 @@ def choose_moment(
             break
         if not attempt:
             cluster.on_progress(Progress("preparing", notice="Waiting until `backup follow` has stored that time."))
-        time.sleep(POLL_S)
+        time.sleep(min(POLL_S, cluster.limit.left_s()))
     if not states:
         raise _no_moment(saved, cluster_id, at_ms, shown, id, keyspace)
     warnings = []

@@ -88,7 +88,8 @@ class LostShards:
                 time.sleep(min(PAUSE_MAX_S, PAUSE_MIN_S + (time.monotonic() - started) / 20))
         finally:
             try:
-                self._drop_stagings()
+                with self.cluster.limit.lifted():
+                    self._drop_stagings()
             except ShardKVError as error:
                 warning = f"{error.message} If temporary keyspaces named restore-... remain, drop them."
                 self.cluster.on_progress(Progress("copying", warning=warning))

@@ -13,6 +13,7 @@ from shardkv.backup.restoring.put_back import Listeners, only_needed, put_back, 
 from shardkv.backup.restoring.saved_keys import has_saved_keys, load_other_keys, load_scratch
 from shardkv.backup.restoring.size_limits import SizeWarnings, limit_of, saved_size
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
+from shardkv.backup.restoring.way_out import how_to_continue
 from shardkv.backup.results import Progress, Restored
 from shardkv.control.commands.losses import require_underlays
 from shardkv.errors import InvalidArgument
@@ -76,7 +77,7 @@ class SomeKeys:
                     self._warn_of_deleting_all(target, saved, current)
                 listeners = Listeners(
                     self.cluster.on_progress,
-                    on_compared=partial(self._sizes.check_growth, topology, target),
+                    on_compared=partial(self._on_compared, topology, target),
                     on_written=(lambda keys: None) if current is None else partial(note_written, current),
                     saved_bytes=0
                     if prefix
@@ -96,6 +97,12 @@ class SomeKeys:
             keyspaces.append(target.result(found))
         remedies = [*self._sizes.warnings.values()]
         return Restored(self.source.manifest.id, self.source.manifest.taken_ms, keyspaces, [], remedies=remedies)
+
+    def _on_compared(self, topology: Topology, target: RestoreTarget, growth: int) -> None:
+        self._sizes.check_growth(topology, target, growth)
+        if not self.request.dry_run:
+            state = f"Only some keys of keyspace {target.name} may be put back, and its indexes may not match them."
+            self.cluster.limit.leaves(state, f"{how_to_continue(self.source.same_state)} That needs a longer limit.")
 
     def _warn_of_deleting_all(self, target: RestoreTarget, saved: Client[bytes], current: Client[bytes]) -> None:
         """A prefix that the saved state lacks may be a mistake, or the time may be."""
@@ -119,6 +126,11 @@ class SomeKeys:
             if limit_of(topology, target.name):
                 self._sizes.check_growth(topology, target, saved_size(self.source.repository, saved))
             earlier = self.source.choice.earlier.get(target.saved.name, ())
+            hint = (
+                "Repeat the command. If it finds no more lost keys, run `shardkv table verify TABLE --repair` for each "
+                "table of the affected keyspaces."
+            )
+            self.cluster.limit.leaves("Only some of the lost keys may be back, and no index was checked.", hint)
             LostShards(
                 self.cluster,
                 self.source.repository,

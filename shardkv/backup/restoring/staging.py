@@ -33,6 +33,8 @@ DROP_WAIT_S = 3.0
 class Stagings:
     def __init__(self, source: OpenChoice) -> None:
         self.source, self.cluster, self.request = source, source.cluster, source.request
+        self.swapped: list[str] = []
+        """The stagings whose swap was requested."""
 
     def install(self, topology: Topology, targets: list[RestoreTarget], term_min: int) -> set[str]:
         """Fill the stagings, and swap them in. Return the primaries of the shards that they replace."""
@@ -175,16 +177,23 @@ class Stagings:
         self.check_replaceable(topology, targets[1:])
         for target in targets:
             self.check_replaceable(topology, [target])
+            self.swapped.append(target.staging)
             term = self.cluster.change("restore_swap", staging=target.staging, term_min=term_min, term=term)["term"]
         return owners
 
     def drop(self, temporary: list[str]) -> None:
+        with self.cluster.limit.lifted():
+            self._drop(temporary)
+
+    def _drop(self, temporary: list[str]) -> None:
         for name in filter(None, temporary):
             try:
                 topology = self.cluster.topology()
                 document = topology.keyspace_documents.get(name)
                 if document is not None and not document.dropped:
-                    wait_s = min(DROP_WAIT_S, self.cluster.timeout_s) if all_losses(topology) else None
+                    wait_s = min(
+                        DROP_WAIT_S if all_losses(topology) else self.cluster.limit.left_s(), self.cluster.timeout_s
+                    )
                     self.source.keyspaces.drop(name, timeout=wait_s)
             except DeadlineExceeded:  # the cluster continues to delete it
                 pass

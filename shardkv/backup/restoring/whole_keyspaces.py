@@ -84,6 +84,17 @@ class WholeKeyspaces:
                 warning = f"Interrupted. {how_to_continue(self.source.same_state)} {how_to_free(names).text}"
                 self.cluster.on_progress(Progress("copying", warning=warning))
             raise
+        finally:
+            self._note_state(targets)
+
+    def _note_state(self, targets: list[RestoreTarget]) -> None:
+        hint = how_to_continue(self.source.same_state)
+        if left := [each.staging for each in targets if each.staging not in ("", *self._stagings.swapped)]:
+            hint += f" {how_to_free(left).text}"
+        state = "No keyspace was replaced."
+        if names := [each.name for each in targets if each.staging in self._stagings.swapped]:
+            state = f"The restore is unfinished, but has started to replace {', '.join(names)}."
+        self.cluster.limit.leaves(state, hint)
 
     def _term_min(self, topology: Topology) -> tuple[int, list[Advice]]:
         """Return a term above those that the backup's cluster has used since, and a warning if that is in doubt."""

@@ -15,6 +15,7 @@ from shardkv.cli.admin.backup_options import (
     location_argument,
     rate_option,
     wait_option,
+    with_time_limit,
 )
 from shardkv.cli.admin.backup_progress import running, when_unlocked
 from shardkv.cli.admin.restore import run_restore
@@ -67,6 +68,7 @@ def backup() -> None:
 @wait_option
 @quiet_option
 @json_option()
+@with_time_limit
 @with_admin
 def create(
     admin: Admin, /, location: str, keyspaces: tuple[str, ...], wait_s: float, quiet: bool, **options: Any
@@ -206,6 +208,7 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @yes_option
 @quiet_option
 @json_option()
+@with_time_limit
 @with_admin
 def restore(admin: Admin, /, location: str, yes: bool, quiet: bool, **options: Any) -> int:
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.

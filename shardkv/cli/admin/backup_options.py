@@ -1,8 +1,10 @@
 """The options that the commands for backups and standbys share."""
 
+import functools
 import re
 from collections.abc import Callable
 from datetime import date
+from typing import Any
 
 import click
 
@@ -12,6 +14,7 @@ from shardkv.cli.options import (
 )
 from shardkv.errors import ClusterMismatch
 lazy from shardkv.admin import Admin
+lazy from shardkv.admin.backup_calls import limited_to
 lazy from shardkv.backup.following.series_writer import cluster_id_of
 lazy from shardkv.backup.location.identity import check_location_id
 lazy from shardkv.backup.location.key_file import with_key
@@ -53,6 +56,24 @@ wait_option = click.option(
     metavar="TIME",
     help="Wait this long, such as 10m, while another backup or prune holds the lock. Default: fail at once.",
 )
+
+
+def with_time_limit[R](command: Callable[..., R]) -> Callable[..., R]:
+    """Let --timeout limit a whole backup or restore. Put it above `with_admin`, whose option it replaces.
+
+    Requests keep their own timeout. A longer one would also let a backup hold all writes for longer.
+    """
+
+    @functools.wraps(command)
+    def limited(*args: Any, limit_s: float | None, **options: Any) -> R:
+        if limit_s is not None and "wait_s" in options:
+            options["wait_s"] = min(options["wait_s"], limit_s)
+        with limited_to(limit_s):
+            return command(*args, timeout=None, **options)
+
+    vars(limited)["__click_params__"] = [each for each in vars(command)["__click_params__"] if each.name != "timeout"]
+    text = "Stop after this long, and exit with 3. The next run continues.  [default: no limit]"
+    return click.option("--timeout", "limit_s", type=SECONDS, help=text)(limited)
 
 
 def identity_options[T](command: Callable[..., T]) -> Callable[..., T]:

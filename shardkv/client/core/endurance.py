@@ -14,16 +14,17 @@ OVERLOADED_FOR_TIMEOUTS = 4
 
 
 class Endurance:
-    """The state of one client."""
+    """The state of one client. `ends_at`: the limit of the task."""
 
-    def __init__(self) -> None:
+    def __init__(self, ends_at: float = inf) -> None:
+        self._ends_at = ends_at
         self._overloaded_until = -inf
 
     def revive(self, calls: Sequence[ClientCall], now: float, timeout_s: float) -> bool:
         """Let the calls that an overload has hit wait for a retry. Returns whether there are any."""
         if any(isinstance(call.error, Overloaded) and not call.timed_out for call in calls):
             self._overloaded_until = now + OVERLOADED_FOR_TIMEOUTS * timeout_s
-        if now > self._overloaded_until:
+        if now > min(self._overloaded_until, self._ends_at):
             return False
         hit = [call for call in calls if _is_hit(call)]
         for call in hit:

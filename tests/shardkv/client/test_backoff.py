@@ -108,6 +108,7 @@ def test_a_long_task_outlasts_an_overload_with_its_late_answers_but_no_other_out
     assert run_write(*overload, Written(0, 0), answer_s=5, endurance=Endurance())[1] is type(None)
     assert run_write(BEHIND, silence, answer_s=5, endurance=Endurance())[1] is OutcomeUnknown
     assert run_write(BEHIND, Draining("Away."), endurance=Endurance())[1] is Draining
+    assert run_write(*overload, Written(0, 0), answer_s=5, endurance=Endurance(ends_at=0))[1] is not type(None)
 
 
 def test_a_watch_keeps_the_pause_too() -> None:
