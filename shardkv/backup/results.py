@@ -164,6 +164,8 @@ class Restored(msgspec.Struct, frozen=True):
     moment. Otherwise None."""
     still_lost: list[str] = []
     """The keyspaces that had no state to restore, or whose lost keys were not all put back. `remedies` says why."""
+    unswitched: list[str] = []
+    """The nodes in `unreached` that have a copy of the replaced data. Stop them, unless you know that they are down."""
 
 
 class Progress(msgspec.Struct, frozen=True):

@@ -74,6 +74,11 @@ def check_switched(cluster: Cluster, keyspaces: Collection[str], owners: Collect
     return unreached
 
 
+def with_old_data(topology: Topology, nodes: Collection[str]) -> list[str]:
+    """Return the nodes that have yet to delete a dropped shard. The replaced shards are among those."""
+    return sorted({node for shard in topology.shards.values() if shard.dropped for node in shard.holders} & {*nodes})
+
+
 def serves_old_data(topology: Topology, report: NodeReport) -> bool:
     return any(each.shard not in topology.shards or topology.shards[each.shard].dropped for each in report.shards)
 

@@ -44,15 +44,18 @@ class WholeKeyspaces:
         unreached = self.cluster.retrying(
             lambda: switch.check_switched(self.cluster, names, owners), self.source.report
         )
+        unswitched = []
         if unreached and topology.keyspace_documents.keys() & names:
             remedies.append(switch.unreached_advice(unreached))
+            unswitched = switch.with_old_data(self.cluster.topology(), unreached)
         for batch in batches(names):
             self.cluster.change("restore_end", names=batch)
         keyspaces = [each.result() for each in targets]
         remedies += [*self._sizes.warnings.values(), *unset_limits(topology, targets)]
         if self.request.keyspace is None:
             remedies += missing_caches(topology, self.source.manifest)
-        return Restored(self.source.manifest.id, self.source.manifest.taken_ms, keyspaces, users, unreached, remedies)
+        manifest = self.source.manifest
+        return Restored(manifest.id, manifest.taken_ms, keyspaces, users, unreached, remedies, unswitched=unswitched)
 
     def _is_in_place(self, topology: Topology, target: RestoreTarget) -> bool:
         """Whether an interrupted run has already swapped this keyspace in, and nothing was written to it since."""

@@ -214,7 +214,8 @@ def restore(admin: Admin, /, location: str, yes: bool, quiet: bool, **options: A
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
 
     Before --replace, --prefix or --lost changes a keyspace, it asks. To replace data, it needs --at or --id if changes
-    were stored after the newest backup. It exits with 1 if a keyspace or some lost keys cannot be restored.
+    were stored after the newest backup. It exits with 1 if a keyspace or some lost keys cannot be restored,
+    and with 3 if the data is restored, but a node with the old data does not answer.
 
     --at restores the last stored moment at or before a time, such as `10m` (ago), `14:01`, `yesterday 2:01 PM` or
     `2027-01-31T14:01Z`. Without a zone, the time is local. TMPDIR needs room for the changes since the last backup.

@@ -12,12 +12,14 @@ from shardkv.cli.admin_options import plain, selected_address, size_text
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, printable, show
 from shardkv.cli.terminal import escaped
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, ShardUnavailable
 lazy from shardkv.admin import Admin
 lazy from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
 lazy from shardkv.backup.restoring.some_keys import DELETES_ALL
+lazy from shardkv.backup.restoring.switch import unreached_advice
 lazy from shardkv.backup.times import format_time, is_latest, read_time
 lazy from shardkv.cli.admin.backup_progress import BackupProgress
+lazy from shardkv.topology.remedies import Step, refusal
 
 
 def run_restore(
@@ -48,7 +50,9 @@ def run_restore(
     lines = _restored(result, options["prefix"], only_lost=only_lost, dry_run=options["dry_run"])
     show(plain(result), None if quiet else "\n".join(filter(None, [read_as, *lines])))
     for remedy in result.remedies:
-        if remedy.text not in progress.warnings:
+        if remedy.text not in progress.warnings and not (
+            result.unswitched and remedy == unreached_advice(result.unreached)
+        ):
             click.echo(f"Warning: {escaped(remedy.text)}", err=True)
     if options["prefix"] is not None and not options["lost"] and not _has_saved_keys(result):
         source = _source(result.id, result.taken_ms, is_moment=result.at_ms is not None)
@@ -64,6 +68,14 @@ def run_restore(
                 f"enough nodes, run `shardkv keyspace set {each.name} --replicas {each.saved_replicas}`.",
                 err=True,
             )
+    if result.unswitched:
+        raise refusal(
+            ShardUnavailable,
+            f"The data is restored, but {', '.join(result.unswitched)} did not answer. A node that still runs may serve "
+            "the old data to clients that reach it, and their writes are lost.",
+            (Step("stop", result.unswitched), " unless you know that it is down. Starting it again is safe."),
+            " Do not repeat the restore.",
+        )
     return NOT_FOUND if result.still_lost else 0
 
 

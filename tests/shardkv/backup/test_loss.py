@@ -94,7 +94,7 @@ def test_the_affected_keyspace_goes_back_as_a_whole_or_continues_without_its_key
         lose(world, tmp_path, "node-3")
         db.put("later", "x")
         world.admin.create_backup(location)
-        world.admin.restore_backup(location, lost=True, replace=True)
+        assert not world.admin.restore_backup(location, lost=True, replace=True).unswitched
         assert contents(world, "default") == saved
         lose(world, tmp_path, "node-2")
         assert main(["cluster", "forget-loss", "default", "--yes", "--router", world.addresses[0]]) == 0

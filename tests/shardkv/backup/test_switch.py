@@ -9,6 +9,7 @@ from shardkv.admin import Step, advice_of
 from shardkv.backup.restoring import switch
 from shardkv.backup.restoring.staging import Stagings
 from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
+from shardkv.cli.main import main
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill
@@ -62,7 +63,7 @@ def test_a_restore_fails_while_a_node_serves_the_old_data(world, tmp_path, monke
     assert not world.admin.restore_backup(tmp_path, replace=True).remedies
 
 
-def test_a_restore_names_a_lost_node_which_can_then_be_removed(tmp_path):
+def test_a_restore_names_a_lost_node_which_can_then_be_removed(tmp_path, capsys):
     with cluster(tmp_path, 2) as world:
         fill(world, "default")
         expected = contents(world, "default")
@@ -71,6 +72,11 @@ def test_a_restore_names_a_lost_node_which_can_then_be_removed(tmp_path):
         world.kill("node-2")
         restored = world.admin.restore_backup(tmp_path / "backups", replace=True)
         assert restored.unreached == ["node-2"] and restored.remedies[0].steps == [Step("stop", ["node-2"])]
+        assert restored.unswitched == ["node-2"]
+        restore = ["backup", "restore", str(tmp_path / "backups"), "--replace", "--yes", "--router", world.addresses[0]]
+        assert main(restore) == 3, "a second run must not hide the node"
+        printed = capsys.readouterr()
+        assert "Restored backup" in printed.out and "The data is restored, but node-2 did not answer" in printed.err
         assert world.admin.wait_job(world.admin.remove_node("node-2").id).state == "done"
         assert contents(world, "default") == expected
 
