@@ -177,7 +177,7 @@ class BackupCalls:
         restore, and an earlier one has some.
 
         `replace`: delete the data of existing keyspaces; without it, they must be empty. `replicas`: by default those
-        of the keyspace that is replaced, else of the backup. `users`: add the saved users that do not exist.
+        of the keyspace that `replace` replaces, else of the backup. `users`: add the saved users that do not exist.
         `settings`: apply the saved settings. `on_plan` is called before anything changes; raise an error in it to
         cancel the restore.
 

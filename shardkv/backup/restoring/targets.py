@@ -92,12 +92,14 @@ class OpenChoice:
         name = check_name(saved.name if self.request.as_name is None else self.request.as_name, "keyspace")
         if self.request.replicas is not None:
             replicas = self.request.replicas
-        elif name in topology.keyspaces:
+        elif name in topology.keyspaces and (self.request.replace or self.request.prefix or self.choice.losses):
             replicas = topology.keyspace_documents[name].replicas
         else:
             wanted = max(saved.replicas, topology.cluster.replicas if topology.cluster is not None else 1)
             limit = min(wanted, len(active_nodes(topology)))
             replicas = max((count for count in REPLICA_COUNTS if count <= limit), default=1)
+            if name in topology.keyspaces:  # it must be empty, as `default` of a new cluster is
+                replicas = max(min(replicas, saved.replicas), topology.keyspace_documents[name].replicas)
         state = next(each for each in self.choice.states if each.keyspace == saved.name)
         return RestoreTarget(
             name, saved, state.source, replicas, state=state, losses=self.choice.losses.get(saved.name, ())

@@ -110,12 +110,15 @@ def test_a_keyspace_that_gets_data_during_the_restore_is_kept(world):
     assert [*contents(world, "default")] == [b"a"]
 
 
-def test_the_command_warns_of_fewer_replicas(world, capsys):
+def test_only_a_keyspace_that_is_replaced_on_purpose_keeps_fewer_replicas(world, capsys):
     selection = ["--router", world.addresses[0], "--keyspace", "hashed"]
-    assert main([*selection, "backup", "restore", str(GOLDEN), "--as", "default", "--json"]) == 0
+    restore = [*selection, "backup", "restore", str(GOLDEN), "--json", "--as"]
+    assert main([*restore, "default"]) == 0
     printed = capsys.readouterr()
-    assert [each["name"] for each in json.loads(printed.out)["keyspaces"]] == ["default"]
-    assert "keyspace set default --replicas 3" in printed.err
+    assert [(each["name"], each["replicas"]) for each in json.loads(printed.out)["keyspaces"]] == [("default", 3)]
+    world.admin.create_keyspace("single", shards=1, replicas=1)
+    assert main([*restore, "single", "--replace", "--yes"]) == 0
+    assert "keyspace set single --replicas 3" in capsys.readouterr().err
 
 
 @pytest.mark.long
