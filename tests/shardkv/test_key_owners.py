@@ -14,7 +14,7 @@ import redis
 
 from shardkv import InvalidArgument, Table, key_owners
 from shardkv.cli.main import main
-from shardkv.errors import ShardUnavailable, StorageError
+from shardkv.errors import InvalidRecord, ShardUnavailable, StorageError
 from shardkv.importing import import_files, run
 from shardkv.importing.storing import store_columns
 from shardkv.layers.owners import ALL_KEYS
@@ -352,3 +352,23 @@ def test_a_restore_of_lost_keys_repairs_the_indexes(tmp_path):
         world.admin.restore_backup("backups", lost=True)
         assert {user.city for user in users.scan()} == {"Bern", "Oslo"}
         assert users.count() == 40 and users.verify().ok
+
+
+@LONG
+def test_lost_records_from_before_a_migration_are_named(tmp_path):
+    def capitalize(user):
+        return replace(user, city=user.city.upper())
+
+    with backup_world.cluster(tmp_path / "cluster", 2) as world, world.client(timeout=60) as db:
+        users, others = db.table(USERS), db.table(Table("others", User, key=("tenant", "number")))
+        for table in users, others:
+            table.put_many(User(f"t{number}", number, f"{number}", "Bern") for number in range(40))
+        others.migrate(capitalize, name="earlier")
+        world.admin.create_backup("backups")
+        backup_world.lose(world, tmp_path / "cluster", "node-2")
+        survivors = users.migrate(capitalize, name="capitals")
+        with pytest.raises(InvalidRecord, match=f"capitals has run since {40 - survivors} records") as raised:
+            world.admin.restore_backup("backups", lost=True)
+        assert "others" not in str(raised.value)
+        assert users.migrate(capitalize) == 40 - survivors
+        assert [user.city for user in users.scan()] == ["BERN"] * 40 and users.verify().ok

@@ -207,6 +207,14 @@ class LostKeys:
         listeners.on_compared(growth)
         return Differences(**counts)
 
+    def has_come_back(self, key: bytes, version: int) -> bool:
+        """Return whether a stored key has its value from the state."""
+        return self._replaces(TOKEN_OF[self.versions.partition](key), version)
+
+    def is_later(self, key: bytes, version: int) -> bool:
+        """Return whether a stored key was written after the state."""
+        return version > self.versions.at(TOKEN_OF[self.versions.partition](key))
+
     def _terms(self, token: Any) -> list[int]:
         """Return the terms of the losses that have hit a token."""
         return [loss.term for loss in self.losses if loss.start <= token and (loss.stop is None or token < loss.stop)]

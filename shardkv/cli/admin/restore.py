@@ -71,8 +71,8 @@ def run_restore(
     if result.unswitched:
         raise refusal(
             ShardUnavailable,
-            f"The data is restored, but {', '.join(result.unswitched)} did not answer. A node that still runs may serve "
-            "the old data to clients that reach it, and their writes are lost.",
+            f"The data is restored, but {', '.join(result.unswitched)} did not answer. A node that still runs may "
+            "serve the old data to clients that reach it, and their writes are lost.",
             (Step("stop", result.unswitched), " unless you know that it is down. Starting it again is safe."),
             " Do not repeat the restore.",
         )
