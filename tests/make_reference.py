@@ -228,7 +228,11 @@ def commands_by_page():
 @functools.cache
 def common_options():
     counts = Counter(row for _, command in list(commands())[1:] for row in options(command))
-    return {flags: meaning for (flags, meaning), count in reversed(counts.most_common()) if count >= COMMON_FROM}
+    common = {flags: meaning for (flags, meaning), count in reversed(counts.most_common()) if count >= COMMON_FROM}
+    # Two kinds of --timeout are about equally frequent, and one new command must not change every page.
+    return common | {
+        flags: meaning for flags, meaning in counts if meaning.startswith("Request timeout") and "30" in meaning
+    }
 
 
 def command_line():
