@@ -16,6 +16,7 @@ Invariant: a description applies only to the bytes that it was written for. An e
 
 import io
 import os
+import re
 from collections.abc import Buffer
 from typing import IO, Any, Literal, NamedTuple
 
@@ -23,6 +24,7 @@ import msgspec
 from xxhash import xxh3_128
 
 from shardkv.errors import InvalidArgument
+from shardkv.importing.decoding import COMPRESSED
 from shardkv.limits import MIB
 from shardkv.tables.definition import TableDefinition
 
@@ -52,6 +54,8 @@ class ExportDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes: int = 0
     digest: str = ""
     """XXH3-128 of the first `bytes`: all of a text file, or the rows of Parquet followed by `shape_of` it."""
+    lines: int = 0
+    """The line feeds in a text file. They show a cut at the end of a line. Ignore it for a compressed file."""
 
     @classmethod
     def of(cls, definition: TableDefinition, format: Any, migrations: list[str]) -> ExportDescription:
@@ -78,7 +82,7 @@ class DigestingWriter(io.RawIOBase):
     def __init__(self, out: Any) -> None:
         self._out = out
         self._digest = xxh3_128()
-        self._size = 0
+        self._size = self._lines = 0
 
     def writable(self) -> bool:
         return True
@@ -91,13 +95,17 @@ class DigestingWriter(io.RawIOBase):
         self._out.write(view)
         self._digest.update(view)
         self._size += view.nbytes
+        self._lines += (data if isinstance(data, bytes) else view.tobytes()).count(b"\n")
         return view.nbytes
 
     def describe(self, description: ExportDescription, shape: bytes = b"") -> bytes:
         """Return the JSON of a description that applies to what was written so far."""
         digest = self._digest.copy()
         digest.update(shape)
-        return msgspec.json.encode(msgspec.structs.replace(description, bytes=self._size, digest=digest.hexdigest()))
+        lines = 0 if description.format == "parquet" else self._lines
+        return msgspec.json.encode(
+            msgspec.structs.replace(description, bytes=self._size, digest=digest.hexdigest(), lines=lines)
+        )
 
 
 def shape_of(names: list[str], rows: int) -> bytes:
@@ -135,6 +143,22 @@ def has_digest(file: IO[bytes], description: ExportDescription, shape: bytes = b
         left -= len(chunk)
     digest.update(shape)
     return digest.hexdigest() == description.digest
+
+
+def sign_of_a_cut(file: IO[bytes], description: ExportDescription) -> str:
+    """Return why a text file that is shorter than its export may be cut off, if it may. Edits can shorten it too."""
+    file.seek(0)
+    lines, last = 0, b""
+    while chunk := file.read(8 * MIB):
+        if not last and re.match(COMPRESSED, chunk):  # it shows a cut by itself
+            return ""
+        lines, last = lines + chunk.count(b"\n"), chunk[-1:]
+    is_inside = last not in (b"", b"\n")
+    if is_inside and description.format in DELIMITER_OF:
+        return "ends inside a line"
+    return (
+        f"has {lines + is_inside:,} of its {description.lines:,} lines" if lines + is_inside < description.lines else ""
+    )
 
 
 def description_path(file: str) -> str:

@@ -19,13 +19,13 @@ from xxhash import xxh3_128_hexdigest
 from shardkv.errors import InvalidArgument
 from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.descriptions import (
-    DELIMITER_OF,
     DESCRIPTION_BYTES_MAX,
     SUFFIX,
     ExportDescription,
     description_path,
     has_digest,
     parse_description,
+    sign_of_a_cut,
 )
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import BadRow, Lines
@@ -210,15 +210,11 @@ class TextPart(InputPart):
         if (found := self.file.description()) is not None:
             with self.file.open(reads_all=True) as stream:
                 self.description = found if found.bytes == self.size and has_digest(stream, found) else None
-                # JSON and compressed files show a cut by themselves.
-                is_cells = found.format in DELIMITER_OF and self.name.lower().endswith(found.format)
-                if is_cells and self.size < found.bytes and not allow_partial:
-                    stream.seek(max(0, self.size - 1))
-                    if stream.read(1) != b"\n":
-                        raise InvalidArgument(
-                            f"{self.name} is shorter than its export, and ends inside a line, so it may be cut off.",
-                            hint="Copy it again. If you have edited it, pass --allow-partial.",
-                        )
+                if self.size < found.bytes and not allow_partial and (sign := sign_of_a_cut(stream, found)):
+                    raise InvalidArgument(
+                        f"{self.name} is shorter than its export, and {sign}, so it may be cut off.",
+                        hint="Copy it again. If you have edited it, pass --allow-partial.",
+                    )
             self._is_edited = self.description is None
 
     def resume_at(self, offset: int, digest: str, rows: int, rules: RowRules) -> bool:

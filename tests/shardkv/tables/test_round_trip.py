@@ -290,8 +290,21 @@ def test_an_export_that_is_cut_off_inside_a_row_is_refused(products, command):
     assert "--allow-partial" in refused(command("table", "import", "products", "a.csv"))
     assert products.get(3).stock == 1000
     succeeded(command("table", "import", "products", "a.csv", "--allow-partial"))
-    Path("a.csv").write_bytes(b"id,stock\r\n3,11\r\n")
+    Path("a.csv").write_text("id,stock\n" + "".join(f"{each.id},11\n" for each in STORED))
     succeeded(command("table", "import", "products", "a.csv"))
+
+
+@pytest.mark.parametrize("file", ["a.csv", *long_only("a.jsonl")])
+def test_an_export_that_is_cut_off_after_a_row_is_refused(products, command, file):
+    succeeded(command("table", "export", "products", file))
+    Path(file).write_bytes(b"".join(Path(file).read_bytes().splitlines(keepends=True)[:-1]))
+    emptied(products)
+    assert re.search(
+        r"has \d of its \d lines.*--allow-partial", refused(command("table", "import", "products", file)), re.DOTALL
+    )
+    assert products.count() == 0
+    succeeded(command("table", "import", "products", file, "--allow-partial", *["--spreadsheet"] * (file == "a.csv")))
+    assert products.count() == len(STORED) - 1
 
 
 def test_the_footer_of_rewritten_parquet_does_not_apply(db, products, command):

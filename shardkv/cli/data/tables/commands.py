@@ -341,7 +341,7 @@ def import_records(
 
     An unchanged file of `table export` needs no option, and its rows replace whole records, unless you pass --columns
     or --ignore. A text file needs its FILE.shardkv-export beside it for that. An edited file is read like any other.
-    A CSV or TSV file that has become shorter and ends inside a line may be cut off, and needs --allow-partial.
+    A text file that has lost lines, or has become shorter and ends inside a row of cells, needs --allow-partial.
 
     An empty table takes over the finished migrations of the export, so that they do not run again. Any other
     table does not: if you run one there later, it also changes the imported records. The import is refused before its
