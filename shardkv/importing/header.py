@@ -122,10 +122,12 @@ def _first_row(above: list[list[str]], header: list[str], below: list[list[str]]
     is_apart = bool(above) and not _filled(above[-1])
     starts = [cell.casefold() for cells in (*above, header, *below) for cell in cells[:1]]
     is_sorted = bool(below) and starts == sorted(starts)
+    notes_from = max((at for at, cells in enumerate(below) if len(_filled(cells)) > 1), default=0)
+    shapes = [*map(_shape, below[: notes_from + 1])]  # notes at the end look like captions
     for at, cells in rows.items():
         if is_apart and (len(rows) == 1 or len(_filled(cells)) < len(_filled(header))):
             continue
-        if is_sorted or not _is_caption(cells) or _shape(cells) in map(_shape, below[:1]):
+        if is_sorted or not _is_caption(cells) or _shape(cells) in shapes:
             return at
     return None
 

@@ -91,6 +91,7 @@ REFUSED = [
     ("Stock\n1,,\nid,name,note\n3,Cy,x\n", "line 2: it looks like a row"),
     ("apple,\nid,name\npear,\n", "line 1: it looks like a row"),
     ("apple,\nid,name\npear,2\nPlum,3\n", "line 1: it looks like a row"),
+    ("pear,\nid,name\nplum,2\nfig,\napple,3\n", "line 1: it looks like a row"),
     ("#ff0000,red\nid,name\n", "line 1: it looks like a row"),
     ('1,"a\nb",c\nid,name,note\n', "line 1: it looks like a row"),
     ("1,a\n2,b\n\nid,name\n", "line 1: it looks like a row"),
