@@ -25,6 +25,7 @@ from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
 lazy import shardkv.base.interpreter
 lazy import shardkv.client.core.arguments
 lazy import shardkv.client.core.cluster_bond
+lazy import shardkv.client.core.default_clients
 lazy import shardkv.launcher.processes
 lazy import shardkv.launcher.running_cluster
 lazy import shardkv.launcher.state
@@ -56,8 +57,8 @@ class ShardkvCluster:
     """A running cluster with an empty keyspace: the value of the fixture `shardkv_cluster`.
 
     During the test, a client or command without an address uses this keyspace, also in a subprocess: the fixture sets
-    `SHARDKV_ROUTER`, and removes the variables for the login, CA, secret and id of another cluster. Such a client that
-    was created earlier, as at import, raises ClusterMismatch instead of connecting to that one.
+    `SHARDKV_ROUTER`, and removes the variables for the login, CA, secret and id of another cluster. A client that was
+    created before, as at import, is redirected until the test ends. Such an `Admin` raises ClusterMismatch instead.
 
     The cluster starts once per test run, and with pytest-xdist once per worker. It runs with the durability `os`:
     killing a node loses nothing, but writes are faster than in production. Set these in `pytest.ini`, or under
@@ -190,6 +191,7 @@ class _DefaultCluster:
     def __init__(self) -> None:
         self._urls: list[str] = []
         self._patch = pytest.MonkeyPatch()
+        self._redirects = contextlib.ExitStack()
 
     @contextlib.contextmanager
     def at(self, url: str) -> Iterator[None]:
@@ -202,6 +204,7 @@ class _DefaultCluster:
             self._apply()
 
     def _apply(self) -> None:
+        self._redirects.close()
         self._patch.undo()
         if self._urls:
             for name in CLUSTER_VARIABLES:
@@ -212,6 +215,10 @@ class _DefaultCluster:
             for bond in bonds.with_real_default:
                 if bond.cluster_id is not None:
                     bond.left.add(bond.cluster_id)  # so it gives up its connections
+            for client in shardkv.client.core.default_clients.default_clients() if self._urls[-1] else ():
+                self._redirects.enter_context(shardkv.client.core.default_clients.created_again(client))
+                if isinstance(client, shardkv.Client):  # the connections of an AsyncClient end with the test's loop
+                    self._redirects.callback(client._transport.close)
 
 
 _DEFAULT_CLUSTER = _DefaultCluster()

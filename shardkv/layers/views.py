@@ -24,11 +24,14 @@ class LayerView:
     """
 
     def __init__(self, store: Any, **replaced: object) -> None:
-        self._layers = store._layers
         self._store = store
         self._replaced = replaced
         if _KEPT_COPY not in vars(store):
             vars(store).setdefault(_KEPT_COPY, copy_with(store, **replaced))
+
+    @property
+    def _layers(self) -> Any:
+        return self._store._layers
 
     def __getattr__(self, name: str) -> Any:
         copy = vars(vars(self)["_store"])[_KEPT_COPY]

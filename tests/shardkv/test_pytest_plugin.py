@@ -96,14 +96,18 @@ def test_nodes_can_be_wiped_only_with_replicas(pytester: pytest.Pytester, replic
 
 
 WITHOUT_ADDRESS = """
-import os, subprocess, sys
+import asyncio, dataclasses, os, subprocess, sys
 import pytest
-from shardkv import Client, ClusterMismatch
+from shardkv import Admin, AsyncClient, Client, ClusterMismatch, Table
 
 REAL = os.environ["SHARDKV_ROUTER"]
 at_import, connected = Client(), Client()
 for _ in range(200):  # it also connects to the nodes
     connected.get("key")
+admin, awaited, typed = Admin(), AsyncClient(), Client(codec="json")
+Note = dataclasses.make_dataclass("Note", [("id", int), ("text", str)])
+notes, jobs = typed.table(Table("notes", Note, key="id", indexes={"text": "text"})), typed.queue("jobs")
+notes.put(Note(1, "real"))
 
 @pytest.fixture(scope="class")
 def catalog(shardkv_cluster_factory):
@@ -119,17 +123,26 @@ class TestInside:
         with Client(REAL) as db:
             assert db.get("key") == b"real"
         for early in at_import, connected:
-            with pytest.raises(ClusterMismatch, match="created before the test"):
-                early.delete("key")
+            assert not early.delete("key") and early.count() == 2
+        assert asyncio.run(awaited.count()) == 2
+        with pytest.raises(ClusterMismatch, match="created before the test"):
+            admin.nodes()
+        notes.put(Note(2, "test"))
+        jobs.put("job")
+        assert [*notes.index("text").scan()] == [Note(2, "test")]
+        assert shardkv_cluster.client().count(prefix="queue:") and shardkv_cluster.client().exists("notes:!definition")
 
     def test_the_wider_block_applies_again(self, catalog):
         with Client() as db:
             assert (db.keyspace, db.count()) == (catalog.keyspace, 0)
+        assert (at_import.keyspace, notes.count()) == (catalog.keyspace, 0)
 
 def test_outside():
     assert os.environ["SHARDKV_ROUTER"] == REAL and os.environ["SHARDKV_CLUSTER_ID"]
     with at_import, connected:
-        assert at_import.count() == connected.count() == 1
+        assert at_import.get("key") == connected.get("key") == b"real" and not connected.count(prefix="queue:")
+    with typed, admin:
+        assert [*notes.index("text").scan()] == [Note(1, "real")]
 """
 
 

@@ -1,6 +1,7 @@
 """What both clients decide, without I/O. `aio` and `blocking` only move the bytes and wait.
 
     target, arguments            where a client connects; the checks of what users pass
+    default_clients              redirects the clients without an address during a test
     url_options                  the arguments that a URL can have
     cluster_bond, cluster_folder which cluster it accepts there
     requests                     turns an operation into calls, and their results into what users get
