@@ -7,6 +7,7 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
     reader, waiting, replies  read its pages; wait for a change; send the reply
     keepers, keeper           the upkeep of all histories, and of one
     expiries, thinning        turn timers into events; take unneeded changes out of old change rows
+    shedding                  deletes the inherited change rows that belong to the other half of a split
     open_ranges               keeps the ranges of lasting watches recorded, without writes
     holds                     keep changes for `backup follow` until it has stored them
     hands, pace               how the upkeep scans and writes, and how much time it may take

@@ -1,8 +1,8 @@
 """The upkeep of one shard's history, for as long as this node serves the shard.
 
-The keeper adds, extends and ends ranges, reviews timers, and thins and trims change rows. It does all of it by `Upkeep`
-writes, which are replicated like any other, and decided only when they are sequenced. So a keeper that is late, or
-whose write fails, does no harm.
+The keeper adds, extends and ends ranges, reviews timers, and sheds, thins and trims change rows. It does all of it by
+`Upkeep` writes, which are replicated like any other, and decided only when they are sequenced. So a keeper that is
+late, or whose write fails, does no harm.
 """
 
 import asyncio
@@ -25,6 +25,7 @@ from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.listing import named_ranges
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.reader import HistoryReader
+from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.span_set import SpanSet
 from shardkv_node.watch.thinning import Pass, Passes
 from shardkv_node.watch.waiting import Waiting
@@ -36,7 +37,9 @@ INDEXED_MAX = 1024
 class Keeper:
     """The keeper of one shard. `on_idle`: called once nothing is left to record or to keep."""
 
-    def __init__(self, hands: Hands, holds: Holds, open_ranges: OpenRanges, on_idle: Callable[[Keeper], None]) -> None:
+    def __init__(
+        self, hands: Hands, holds: Holds, open_ranges: OpenRanges, shedding: Shedding, on_idle: Callable[[Keeper], None]
+    ) -> None:
         self.hands, self.history = hands, hands.history
         self.reader = HistoryReader(hands.store, hands.history)
         self.waiting = Waiting(hands.history, self.reader)
@@ -50,6 +53,7 @@ class Keeper:
         self._wanted: dict[RangeName, None] = {}
         """The ranges for the next write, each with its `keep_ms`."""
         self.open_ranges = open_ranges
+        self.shedding = shedding
         self._holds = holds
         self._wanted_holds: dict[tuple[bytes, int], None] = {}
         """Likewise, the readers with their `keep_ms`."""
@@ -74,8 +78,7 @@ class Keeper:
 
     @property
     def size(self) -> int:
-        head = self.history.head()
-        return head.own_bytes + head.inherited_bytes
+        return self.history.head().size
 
     def limit(self, bytes_max: float, *, is_disk_full: bool) -> None:
         """Set how much history the shard may keep."""
@@ -194,7 +197,7 @@ class Keeper:
             await self.hands.pace.beat()
             with self.open_ranges.closing(now_ms) as closed:
                 await self.hands.write(close=closed, end_before_ms=now_ms)
-        elif not ranges.entries and not self.size:
+        elif not ranges.entries and self.history.head().is_empty:
             await (self._changed.wait() if self.expiries.strays else self._retire())
         elif self.size > self._bytes_max or (self._is_disk_full and trims_ms <= now_ms):
             await self._trim(await self.hands.page(self._oldest_key, CHANGES_END))
@@ -204,6 +207,9 @@ class Keeper:
         elif next_pass is not None and thins_ms <= now_ms:
             await self._wait_for_beat(next_pass.time_ms)
             await self._thin(next_pass)
+        elif not self._is_disk_full and self.shedding.is_due:
+            if await self.shedding.step(self._oldest_key):
+                self._start(self.shedding.free_files)
         else:
             await self.hands.sleep(min(ends_ms, trims_ms, thins_ms), self._changed)
 
@@ -248,14 +254,15 @@ class Keeper:
         step = await self.hands.in_background(max(current.key, self._oldest_key), CHANGES_END, thin)
         if step.rows:
             self._release_waiters(parse_change_key(max(step.rows))[:2], step.ended)
-            await self.hands.write(rewrite=step.rows, freed=(step.own_bytes, step.inherited_bytes))
+            freed, first = (step.own_bytes, step.inherited_bytes), parse_change_key(min(step.rows))[0]
+            await self.hands.write(rewrite=step.rows, freed=freed, freed_from=first)
         self._passes.advance(current, step)
 
     async def _trim(self, page: ScanPage) -> None:
         """Delete the first change rows, which are in this page, while they are too old or the history is too large."""
         head, now_ms = self.history.head(), self._store.time_ms()
         has_ages = now_ms >= self._ages_from_ms()
-        keys, own, inherited, excess = [], 0, 0, head.own_bytes + head.inherited_bytes - self._bytes_max
+        keys, own, inherited, excess = [], 0, 0, head.size - self._bytes_max
         oldest_key, oldest_ms = page.frontier or self._oldest_key, 0
         for key, row in zip(page.keys, page.values, strict=True):
             is_own = parse_change_key(key)[0] == self.history.shard
@@ -294,6 +301,6 @@ class Keeper:
         await reached.wait()
         if self._adding is not None:
             await self._changed.wait()
-        elif not self.history.ranges().entries and not self.size:
+        elif not self.history.ranges().entries and self.history.head().is_empty:
             self._on_idle(self)
             await asyncio.sleep(0)

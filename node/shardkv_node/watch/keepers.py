@@ -11,7 +11,7 @@ from math import inf
 from shardkv.errors import DiskFull, ShardKVError, ShardUnavailable
 from shardkv.transport.loop import tick_of
 from shardkv.wire.history import LimitHistory
-from shardkv.wire.messages import OPEN_RANGES, Op
+from shardkv.wire.messages import OPEN_RANGES, SKIP_ROWS, Op
 from shardkv_node.engine.writes.history import History, HistoryNews
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
@@ -22,6 +22,7 @@ from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.shedding import Shedding
 
 CHECK_INTERVAL_S = 1.0
 IDLE_CHECK_INTERVAL_S = 5.0
@@ -76,7 +77,8 @@ class Keepers:
         self._recorder.recorded[history.tablet.number] = history
         hands = Hands(self._store, self._committer, self._pace, history, self._disk)
         holds, open_ranges = Holds(history), OpenRanges(history, self.knows_open_ranges)
-        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, holds, open_ranges, self._retire)
+        shedding = Shedding(hands, self._knows_skip_rows)
+        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, holds, open_ranges, shedding, self._retire)
         keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:
             self._timer.cancel()
@@ -88,6 +90,9 @@ class Keepers:
         if topology.revision != self._open_ranges_known[0]:  # each answer asks
             self._open_ranges_known = topology.revision, not topology.lacking(OPEN_RANGES)
         return self._open_ranges_known[1]
+
+    def _knows_skip_rows(self) -> bool:
+        return not self._views.newest.lacking(SKIP_ROWS)
 
     def _on_begin(self, period: ServingPeriod) -> None:
         # A range may also be in a write that was accepted in the previous period, and is not applied yet.
@@ -128,15 +133,17 @@ class Keepers:
         """Share the limit among the shards, and notice a full disk or a pause."""
         was_paused, sizes = self._loop.time() - self._check_at > 2 * CHECK_INTERVAL_S, self.sizes.by_shard()
         self._timer = self._check_later(CHECK_INTERVAL_S if sizes or self.by_tablet else IDLE_CHECK_INTERVAL_S)
-        share, asked, self._asked = fair_share([*sizes.values()], self._bytes_max), self._asked, {}
+        share = fair_share([size.counted for size in sizes.values()], self._bytes_max)
+        asked, self._asked = self._asked, {}
         if self._bytes_max:  # a node that refuses watches must not end those of other primaries
-            for primary, shards in too_large_elsewhere(sizes, share, self._views.newest, self._name).items():
-                self._peers.call(primary, Op.LIMIT_HISTORY, LimitHistory(shards, int(share)))
+            for (primary, limit), shards in too_large_elsewhere(sizes, share, self._views.newest, self._name).items():
+                self._peers.call(primary, Op.LIMIT_HISTORY, LimitHistory(shards, limit))
         is_disk_full = bool(self.by_tablet) and isinstance(self._store.admission.refusal(), DiskFull)
         for tablet, keeper in self.by_tablet.items():
             if was_paused:
                 keeper.ageless_until_ms = max(keeper.ageless_until_ms, self._store.time_ms() + RETURN_MS)
-            bytes_max = min(share, asked.get(keeper.history.shard, inf))
+            size = sizes.get(keeper.history.shard)
+            bytes_max = min(share if size is None else size.limit(share), asked.get(keeper.history.shard, inf))
             keeper.limit(bytes_max, is_disk_full=is_disk_full or tablet in self._committer.restricted)
 
 
@@ -144,7 +151,7 @@ def _may_have_rows(history: History) -> bool:
     try:
         head = history.head()
         history.holds()  # from now on, this row needs no disk either
-        return bool(history.ranges().entries or head.own_bytes or head.inherited_bytes)
+        return bool(history.ranges().entries or not head.is_empty)
     except ShardKVError:  # writes then fail too, instead of going unrecorded
         return True
 

@@ -34,18 +34,20 @@ def named_ranges(history: History, open_ranges: OpenRanges, now_ms: int) -> dict
 
 
 async def list_ranges(hands: Hands, open_ranges: OpenRanges) -> ListedHistory:
-    """Each change counts for all ranges that have its key, with its share of its change row."""
+    """Each change counts for all ranges that have its key, with its share of its change row.
+
+    An inherited change counts only in the shard that owns its key now.
+    """
     ends = named_ranges(hands.history, open_ranges, hands.store.time_ms())
     entries = [(*name, until_ms) for name, until_ms in ends.items()]
-    head = hands.history.head()
-    total, read = head.own_bytes + head.inherited_bytes, 0
+    total, read = hands.history.head().size, 0
     sizes = [0.0] * len(entries)
     async for page in _samples(hands, is_large=total > SAMPLES * STEP_BYTES):
         weights: list[tuple[bytes, float]] = []
         for key, row in zip(page.keys, page.values, strict=True):
             changes = [(change[1], len(encode(change))) for change in decode_change_row(row).changes]
             scale = (len(key) + len(row)) / max(1, sum(size for _, size in changes))
-            weights += [(changed, scale * size) for changed, size in changes]
+            weights += [(changed, scale * size) for changed, size in changes if hands.history.owns(changed)]
             read += len(key) + len(row)
         weights.sort()
         below = [0.0, *accumulate(weight for _, weight in weights)]

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.loop import Tasks
@@ -106,5 +107,11 @@ class WatchService:
         for call in self._calls.remove_all(connection):
             call.end()
 
-    def status(self) -> dict[str, int]:
-        return {"watches": len(self._calls), "history_bytes": sum(self.keepers.sizes.by_shard().values())}
+    def status(self) -> dict[str, Any]:
+        return {
+            "watches": len(self._calls),
+            "history_bytes": sum(size.counted for size in self.keepers.sizes.by_shard().values()),
+            "shedding_history": [
+                each.history.shard for each in self.keepers.by_tablet.values() if each.shedding.is_running
+            ],
+        }

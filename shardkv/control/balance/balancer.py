@@ -132,9 +132,11 @@ class Balancer:
             return []
         held = _shards_in_use(cluster) | pinned_shards(topology) | cluster.damaged_shards()
         held |= {move.shard for move in recent_moves(topology, wall_ms)}
-        limits = SizeLimits(cluster)
+        limits, shedding = SizeLimits(cluster), _shedding_shards(cluster, wall_ms)
         for job in due:
             number, half_bytes = tail_half(job), limits.of(job.args["tail"]).split_bytes // 2
+            if number in shedding:
+                continue
             tail = self._layout.layout.shards.get(number)
             is_movable = tail is not None and number not in held and tail.bytes < half_bytes
             if is_movable and (moves := self._layout.tail_moves(cluster, number, half_bytes, pinned_nodes(topology))):
@@ -170,7 +172,8 @@ class Balancer:
             goals -= GOALS_OF_LARGE_CLUSTERS
         recent = [*recent_moves(topology, wall_ms)]
         moves = self._separating_moves(cluster, recent)
-        moves = moves or self._next_moves(cluster, goals, {move.shard for move in recent}, (), _leeway(cluster))
+        held = {move.shard for move in recent} | _shedding_shards(cluster, wall_ms)
+        moves = moves or self._next_moves(cluster, goals, held, (), _leeway(cluster))
         reasons: set[str] = {move.reason for move in moves}
         if not self._layout.has_searched_all:
             reasons |= self._uneven_since.keys()
@@ -286,6 +289,15 @@ def _gives_way(job: JobDocument, other: JobDocument) -> bool:
         return True
     needed = {*shards_of(other), *(move.shard for move in other.moves)} - {*other.done, *other.skipped}
     return any(move.shard in needed and move.shard not in job.done for move in job.moves)
+
+
+def _shedding_shards(cluster: ClusterState, wall_ms: int) -> set[int]:
+    """The new shards that may still have history of their parent's other keys, which they are about to delete (W37)."""
+    reports = [last.report for last in cluster.last_reports.values() if last.report and last.report.history_bytes]
+    nodes, topology = {report.name for report in reports}, cluster.topology
+    halves = filter(None, (topology.shards.get(half) for job in fresh_splits(topology, wall_ms) for half in job.done))
+    unreported = {half.id for half in halves if half.node in nodes and cluster.report_of(half) is None}
+    return unreported.union(*(report.shedding_history for report in reports))
 
 
 def _shards_in_use(cluster: ClusterState) -> set[int]:

@@ -193,6 +193,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     watches: int = 0
     history_bytes: int = 0
     """Its waiting watches, and the size of the changes that it keeps for them."""
+    shedding_history: list[int] = []
+    """The shards that are still deleting inherited changes of other keys, which a move would copy."""
     locks_in_doubt: int = 0
     in_doubt_s: float = 0.0
     """Its locks of transactions whose commit is overdue, and the age of the oldest one."""

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from shardkv.errors import CursorExpired
 from shardkv.wire.spans import contains
 from shardkv.wire.watch import DELETE as DELETED
 from shardkv.wire.watch import EXPIRE, WatchPart, WatchRequest
@@ -22,8 +23,10 @@ from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.history import CHANGE_ROW_BYTES, History, Upkeep
 from shardkv_node.engine.writes.history_rows import RANGES_MAX, RecordedRanges
 from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.watch.copies import counted_once
 from shardkv_node.watch.keepers import fair_share
 from shardkv_node.watch.reader import HistoryReader
+from shardkv_node.watch.shedding import shed
 from shardkv_node.watch.span_set import SpanSet
 from tests.node.engine.store_driver import commit, commit_write, scan
 
@@ -97,6 +100,72 @@ def test_a_drop_that_0_8_0_has_recorded_is_read():
     golden = msgspec.msgpack.encode([9, 1000, [], None, [[b"a", b"m"]], [5, 7]])
     row = msgspec.msgpack.decode(golden, type=stored.ChangeRow)
     assert (row.ended, row.dropped_after) == ([(b"a", b"m")], (5, 7))
+
+
+def test_a_skip_row_and_a_head_with_chains_are_read():
+    """Never change these bytes."""
+    golden = bytes.fromhex("97 0e 01 90 c0 90 c0 93 c4016d c0 91 94 0a 0c 0e 92 0d c40161")
+    row = stored.decode_change_row(golden)
+    assert row.skipped == stored.SkippedLinks(b"m", None, [stored.SkippedRun(10, 12, 14, (13, b"a"))])
+    assert stored.encode(row) == golden and stored.skip_version(10) == 16_383
+    head = stored.decode_head(bytes.fromhex("95 05 91 94 c4016d c0 06 10 64 90 91 92 05 32"))
+    assert (head.by_chain(0), head.inherited_bytes) == ({5: 50, 6: 5}, 100)
+
+
+def test_a_chain_counts_once_in_a_node_and_in_a_merge():
+    sizes = counted_once({6: {5: 300, 6: 10}, 7: {5: 100}, 8: {8: 40}})
+    assert sizes == {6: (235, 310), 7: (75, 100), 8: (40, 40)} and sizes[7].limit(30) == 40
+    sides = [stored.encode(stored.Head(10, [(b"", None, shard, 1)], 300, [], [(5, 300)])) for shard in (6, 7)]
+    assert stored.decode_head(stored.merged_row(stored.HEAD, sides, b"m")).size == 320
+
+
+def test_many_chains_keep_their_total_and_lose_their_oldest_bytes_first():
+    chains = stored.fewer_chains(dict.fromkeys(range(1, 21), 10))
+    assert len(chains) == stored.CHAINS_MAX and chains[:2] == [(5, 50), (6, 10)]
+    assert stored.reduced_chains(chains, 55, 0)[0] == (6, 5) and stored.reduced_chains(chains, 999, 0) == [(20, 0)]
+    assert stored.reduced_chains(chains, 15, 6)[:2] == [(5, 50), (7, 5)]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_every_cursor_gets_its_own_changes_after_a_shard_has_shed_the_others(tmp_path, seed):
+    store, chance = open_store(tmp_path / "store"), random.Random(seed)
+    history, request = recording(store, 5), WatchRequest(b"", None, [], False, 10_000, 0, 0)
+    keep_up(store, history, record=[(b"", None, 10_000, FUTURE_MS)])
+    for _ in range(30):
+        keys = chance.sample([b"a", b"b", b"c", b"x"], k=2, counts=[9, 9, 9, 2])
+        commit(store, history.tablet.number, [(key, bytes(99)) for key in keys])
+        store.groups.last_version += chance.choice([0, 0, 7000])
+    history = recording(store, 6, (b"m", None))
+    keep_up(store, history)
+    records, reader = history.tablet.records.number, HistoryReader(store, history)
+
+    def changes_after(part):
+        found = []
+        while part.position != history.position():
+            page, _ = reader.follow(request, part, history.position(), 1000)
+            (part,), found = page.following, found + page.changes
+        return found
+
+    links = {key: stored.decode_change_row(row) for key, row in scan(store, records).items() if len(key) > 40}
+    positions, parts = [stored.parse_change_key(key)[:2] for key in sorted(links)], []
+    for at, position in enumerate(positions):
+        later = [change[:2] for key in sorted(links)[at : at + 3] for change in links[key].changes]
+        parts += [WatchPart(b"m", None, position, None, after) for after in (None, *later)]
+    expected, size, start = [*map(changes_after, parts)], history.head().size, stored.CHANGES
+    while start is not None:
+        step = shed(history, store.scan_page([records], start, stored.change_key(6, 0, 0), limit=7))
+        keep_up(store, history, trim=step.deleted, rewrite=step.skip_rows, freed=(0, step.freed_bytes))
+        start = step.following
+    assert [*map(changes_after, parts)] == expected
+    left = {key: row for key, row in scan(store, records).items() if key.startswith(stored.CHANGES)}
+    assert history.head().size == sum(map(len, [*left, *left.values()])) < size / 2
+
+    key = next(key for key in sorted(links) if key not in left and links[key].changes)
+    position, version = stored.parse_change_key(key)[:2], links[key].changes[0][0]
+    for part in WatchPart(b"c", None, position), WatchPart(b"m", None, position, None, (version - 1, b"x")):
+        with pytest.raises(CursorExpired):  # it has tokens whose changes are gone; its last event never happened
+            changes_after(part)
+    store.close()
 
 
 def test_an_open_range_is_read():

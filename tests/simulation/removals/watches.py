@@ -9,11 +9,12 @@ from shardkv.client.core import watch as client
 from shardkv.client.core.watch import WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import WatchState
+from shardkv.control.balance import balancer
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
 from shardkv_node.transactions.shards import Shards
-from shardkv_node.watch import keepers
+from shardkv_node.watch import copies, keepers, reader
 from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.holds import Holds
@@ -21,6 +22,7 @@ from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import HistoryReader
+from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.thinning import Passes
 from shardkv_node.watch.waiting import Waiting
 from shardkv_router import watching
@@ -38,6 +40,9 @@ IDLE, NOT_FREE = "waiters_of_every_kind_cause_no_writes_and_few_calls", "Waiting
 OPEN, UNWATCHED = "open_range_outlives_its_primary_and_ends_after_its_last_use", "recorded without a watch"
 FOLLOWER = "follower_of_two_primaries_has_too_much_history"
 SECOND, STARTED_OVER = "second_follow_is_stopped", "started over"
+ONCE, TOO_MUCH = "halves_count_their_history_once", "counts for too much"
+SHED = "nearly_empty_half_sheds_the_history_and_is_merged_again"
+TAIL = "watched_tail_moves_without_the_history_of_its_parent"
 
 _Update = history._Update
 _LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
@@ -217,6 +222,26 @@ WATCH_REMOVALS = {
     ),
     "W35/calls": (IDLE, NOT_FREE, (WatchPlan._wait_ms, "if group.renews", "if False")),
     "W35/renew": (OPEN, EXPIRED, (WatchCall._renew, "keeper.record(self._request, now_ms)", "pass")),
+    "W36/node": (ONCE, TOO_MUCH, (copies.counted_once, "size * largest[chain] // totals[chain]", "size")),
+    "W36/merge": (
+        ONCE,
+        TOO_MUCH,
+        (history_rows._merged_head, "max(size, chains.get(shard, 0))", "size + chains.get(shard, 0)"),
+    ),
+    "W37/shed": (SHED, "keeps the history", _returns(Shedding.is_due.fget, False)),
+    "W37/after": (SHED, EXPIRED, (reader._after_skip, "after = None  #", "pass  #")),
+    "W37/tokens": (
+        "trimmed_half_is_merged_with_one_that_has_shed",
+        NOT_EXPIRED,
+        (reader._after_skip, "unknown or not runs", "not runs"),
+    ),
+    "W37/older": (
+        "halves_shed_nothing_beside_an_older_process",
+        "An older primary",
+        _returns(keepers.Keepers._knows_skip_rows, True),
+    ),
+    "W37/tail": (TAIL, "has moved the history", _returns(balancer._shedding_shards, "set()")),
+    "W37/files": (TAIL, "has moved the history", (Shedding.free_files, "store.request_compaction(", "bool(")),
     "W30/trim": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         STARTED_OVER,

@@ -1,8 +1,12 @@
 """Range keyspaces that spread by themselves, through faults. The feature `spreading` adds that to random stories."""
 
+import asyncio
 from contextlib import suppress
 
 from shardkv import Client, KeyspaceFull
+from shardkv.control.shards.node_steps import parse_label
+from shardkv_node.engine.transfer.outgoing import Outgoing
+from shardkv_node.watch.shedding import Shedding
 from tests.simulation.sites import Sites, new_keyspace
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads import spreading
@@ -74,6 +78,40 @@ def _tails_move(*, descends):
     jobs = story.cluster.topology.jobs.values()
     expect(any(job.args.get("expires") for job in jobs), "No shard was split at its end.")
     expect(any(job.args.get("by") == "growth" and tails & {*job.done} for job in jobs), "No tail has moved.")
+    return story
+
+
+def watched_tail_moves_without_the_history_of_its_parent():
+    story, copied = _story(), []
+    story.admin.change_settings(balance_after_ms=20_000)
+    pin_tablet = Outgoing.pin_tablet
+
+    def noting(outgoing, number):
+        pin = pin_tablet(outgoing, number)
+        sizes = (sum(meta.size for _, meta in each) for each in (pin.manifest.tables, pin.manifest.records))
+        copied.append((parse_label(pin.manifest.label).shard, *sizes))
+        return pin
+
+    async def slowly(shedding, key, step=Shedding.step):
+        await asyncio.sleep(0.5)
+        return await step(shedding, key)
+
+    Outgoing.pin_tablet, Shedding.step = noting, slowly
+    with Client(ROUTERS, keyspace="events", timeout=30) as db, db.watch(keep=600) as watch:
+        rows, seen = {}, []
+        for step in range(4):
+            for key, value in _rows(step, is_ascending=True).items():
+                db.put(key, value), run(0.1 if step < 2 else 1)
+                rows[key] = value
+        while events := watch.poll(3):
+            seen += [event.key for event in events]
+    expect(sorted(seen) == sorted(rows), "A watcher got a gap, or a duplicate.")
+    tails = {
+        each for job in story.cluster.topology.jobs.values() if job.args.get("by") == "growth" for each in job.done
+    }
+    moved = [history for shard, _, history in copied if shard in tails]
+    expect(moved, "No tail has moved.")
+    expect(max(moved, default=0) < 0.75 * SPLIT_BYTES, f"A tail has moved the history of its parent: {copied}")
     return story
 
 

@@ -8,7 +8,9 @@ from itertools import repeat
 from shardkv import AsyncClient, Client, WriteBatch, errors
 from shardkv.limits import Limits
 from shardkv.servers.config import NodeSection
+from shardkv.topology.view import Topology
 from shardkv.transport import open_requests
+from shardkv.wire.messages import SKIP_ROWS
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
 from shardkv_node.watch import expiries, hands, keepers
@@ -286,6 +288,59 @@ def history_outgrows_its_limit():
     expect(_history_bytes(story) <= 30_000, "It is too large.")
     quiet.suspend(), db.put("y", "v")
     _expect_expired(stopped)
+    return story
+
+
+def halves_count_their_history_once():
+    story, db = _story(**ONE_NODE, partition="range", history_bytes=60_000)
+    behind = Watched(story)
+    behind.suspend()
+    for _ in range(3):
+        db.put_many(dict.fromkeys(KEYS, bytes(1000)))
+    for change in (_split, _split, _merge, _merge):
+        change(story), run(2.5)
+        expect(_history_bytes(story) < 50_000, f"The history counts for too much: {_history_bytes(story)}.")
+    expect(len(behind.read()) == 3 * len(KEYS), "A watcher got a gap.")
+    return story
+
+
+def _shed_upper_half(**shape):
+    """Split a shard with 20 changes below its bound. Returns watchers of all keys, from before them and among them."""
+    story, db = _story(**ONE_NODE, partition="range", **shape)
+    behind, inside = Watched(story), Watched(story)
+    for number in range(20):
+        db.put(b"a%d" % number, bytes(1000))
+    db.put("z", "v")
+    behind.suspend(), inside.read(limit=3), inside.suspend()
+    _split(story), run(3)
+    return story, db, behind, inside
+
+
+def nearly_empty_half_sheds_the_history_and_is_merged_again():
+    story, db, behind, inside = _shed_upper_half()
+    keepers = story.cluster.machines["node-1"].process._watches.keepers.by_tablet.values()
+    expect(min(keeper.size for keeper in keepers) < 2000, "A nearly empty half keeps the history.")
+    expect(len(inside.read()) == 18, "A watcher got a gap.")
+    _merge(story), db.put("z", "w")
+    expect(len(behind.read()) == 22, "A watcher got a gap.")
+    return story
+
+
+def trimmed_half_is_merged_with_one_that_has_shed():
+    story, db, behind, inside = _shed_upper_half(history_bytes=30_000)
+    behind.may_expire = inside.may_expire = True
+    for number in range(12):
+        db.put(b"b%d" % number, bytes(1000))
+    run(2.5), _merge(story)
+    _expect_expired(behind)
+    return story
+
+
+def halves_shed_nothing_beside_an_older_process():
+    Topology.lacking = lambda self, feature: ["node-2"] if feature == SKIP_ROWS else []
+    story, *_ = _shed_upper_half()
+    keepers = story.cluster.machines["node-1"].process._watches.keepers.by_tablet.values()
+    expect(min(keeper.size for keeper in keepers) > 20_000, "An older primary would expire these cursors.")
     return story
 
 

@@ -55,7 +55,9 @@ def test_rows_written_and_deleted_between_the_passes(by_token, seed, monkeypatch
     left, right = (scan(store, number) for number in hidden)
     merged = scan(store, store.tablets.find(merge.outcome[0]).records.number)
 
-    assert stored.decode_head(merged.pop(stored.HEAD)) == stored.Head(0, [(lowest, at, 2, 7), (at, None, 3, 7)], 22)
+    assert stored.decode_head(merged.pop(stored.HEAD)) == stored.Head(
+        0, [(lowest, at, 2, 7), (at, None, 3, 7)], 22, [], [(2, 11), (3, 11)]
+    )
     ranges = stored.RecordedRanges.decode(merged.pop(stored.RANGES))
     assert ranges.entries == [(b"0", b"9", 10, 1), (b"1", b"9", 10, 1), (b"a", b"b", 10, 6)]
     expected = {key: row for key, row in (left | right).items() if key.startswith(stored.CHANGES)}
