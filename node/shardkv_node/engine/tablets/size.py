@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from shardkv.topology.tokens import tag_range
 from shardkv.wire.spans import separator
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
@@ -30,6 +31,8 @@ END_SHARE = 1 / 8
 """Share of the bytes that counts as an end of a tablet."""
 NEWEST_ROWS = 2048
 """The most rows that are checked for being there."""
+TAG_DETOUR_SHARE = 1 / 16
+"""The middle moves by up to this share of the bytes to get out of a `{tag}`. A split there would show the tag."""
 CUT_OFF_SHARE = 1 / 8
 """Share of the bytes in the files of a tablet that must be cut off for a merge to be worth its cost."""
 
@@ -113,9 +116,13 @@ def grows_at_one_end(tablet: Tablet, middle: bytes) -> bool:
     return bool(keys) and min(keys) >= middle and min(keys) >= (middle_of(tablet, 1 - END_SHARE) or middle)
 
 
-def tail_bound(keys: Iterable[bytes], middle: bytes) -> bytes | None:
-    """Return a shortest bound that cuts off the outermost of the newest keys. None if there is only one."""
-    ordered = sorted(set(keys))
+def tail_bound(keys: Sequence[bytes], middle: bytes) -> bytes | None:
+    """Return a shortest bound that cuts off the outermost of the newest keys, with its tag unless all have that.
+
+    None if there is only one key.
+    """
+    groups = {tag[0] if (tag := tag_range(key)) else key for key in keys}
+    ordered = sorted(groups if len(groups) > 1 else set(keys))
     if len(ordered) < 2:
         return None
     return separator(*ordered[:2]) if ordered[-1] < middle else separator(*ordered[-2:])
@@ -129,7 +136,8 @@ def has_expiry(tablet: Tablet, key: bytes) -> bool:
 def middle_of(tablet: Tablet, share: float = 1 / 2) -> bytes | None:
     """Return a shortest bound with about half of the bytes below it, or another share. None if no key divides them."""
     parts = _parts_around_middle(tablet.tables(), _unflushed_parts(tablet), share)
-    half = sum(part.size for part in parts) * share
+    total = sum(part.size for part in parts)
+    half = total * share
     low, high = _bracket(parts, half)
     taken = sum(part.size for part in parts if part.last_key < low)
     # Only partitions around the middle are counted by block.
@@ -141,8 +149,9 @@ def middle_of(tablet: Tablet, share: float = 1 / 2) -> bytes | None:
         taken += size
         if key < keys[-1] and (best is None or abs(taken - half) < best[0]):
             bound = separator(key, keys[bisect_right(keys, key)])
-            if bound not in stops:  # the shard may end there
-                best = (abs(taken - half), bound)
+            error = abs(taken - half) + (total * TAG_DETOUR_SHARE if tag_range(bound) else 0)
+            if bound not in stops and (best is None or error < best[0]):  # the shard may end at a stop
+                best = (error, bound)
     return None if best is None else best[1]
 
 

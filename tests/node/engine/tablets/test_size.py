@@ -168,6 +168,19 @@ def test_a_tail_has_the_outermost_key_and_does_not_show_it():
     assert (tail_bound(keys, b"0"), tail_bound(keys, b"2"), tail_bound(keys[:1], b"0")) == (b"14", b"13", None)
 
 
+def test_bounds_between_small_tags_show_no_tag():
+    store, chance = open_store(CrashVfs(), ROOMY), random.Random(1)
+    tags = sorted(chance.getrandbits(128) for _ in range(41))
+    keys = [b"session:{%032x}:%d" % (tag, number) for tag in tags for number in range(4)]
+    tablet = store.tablets.create(b"t")
+    commit(store, tablet, [(key, chance.randbytes(3000)) for key in keys])
+    store.freezer.flush()
+    middle = store.tablets.middle_key(tablet)
+    bounds = tail_bound(keys[:9], middle), middle, tail_bound(keys[-9:], middle)
+    assert [bisect_left(keys, bound) for bound in bounds] == pytest.approx([4, 82, 160], rel=0.03)
+    assert max(map(len, bounds)) < len(b"session:{") + 5
+
+
 def test_two_large_rows_are_told_apart() -> None:
     store = open_store(CrashVfs(), ROOMY)
     tablet = store.tablets.create(b"t")
