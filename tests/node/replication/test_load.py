@@ -90,6 +90,22 @@ def test_a_new_primary_that_works_off_a_backlog_does_not_count_as_hung(monkeypat
     assert world.b.served
 
 
+def test_a_backlog_of_large_groups_is_applied_in_steps(monkeypatch):
+    world = Scenario()
+    world.b.disk.stalled_until = world.now + 600
+    for _ in range(10):
+        world.write(world.a)
+    world.wait(1)
+    backlog = world.b.state.storage
+    monkeypatch.setattr(storage, "JOINED_BYTES_MAX", 0)
+    monkeypatch.setattr(storage, "BYTES_PER_STEP", backlog.backlog_bytes // 3)
+    world.b.disk.stalled_until, before_bytes = 0, backlog.backlog_bytes
+    backlog.apply()
+    assert before_bytes / 2 < backlog.backlog_bytes < before_bytes
+    world.wait(0.1)
+    assert not backlog.backlog_bytes
+
+
 def test_a_follower_applies_small_groups_together_once_there_are_enough_or_with_a_heartbeat():
     world = Scenario()
     world.wait(1)
