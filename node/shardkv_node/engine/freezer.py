@@ -28,6 +28,8 @@ class Freezer(StorePart):
         super().__init__(core)
         self.on_synced: Callable[[], None] = lambda: None
         """Called after a sync that makes a freeze short."""
+        self.was_full = False
+        """Whether the last freeze was one of full memtables, so that the active ones continue a long run of writes."""
         self._admission = admission
         self._background = core.background
 
@@ -68,6 +70,7 @@ class Freezer(StorePart):
             and not (self.is_disk_busy and self._may_grow())
         ):
             self.freeze(cached=False)
+            self.was_full = True
 
     @property
     def is_disk_busy(self) -> bool:
@@ -102,7 +105,7 @@ class Freezer(StorePart):
         `cached`: keep the rows in the row cache while it has room. During long loads, that would only cost time and
         memory.
         """
-        self._groups.freezing = True
+        self._groups.freezing, self.was_full = True, False
         self._log.roll(partial(self._on_rolled, cached=cached))
 
     def _on_rolled(self, error: StorageError | None, *, cached: bool) -> None:
