@@ -29,8 +29,6 @@ time, since a step of the system clock would look like a delay."""
 EPOCH_MS = EPOCH_NS / 1e6
 
 IS_UNIX = sys.platform != "win32"
-HAS_THREAD_PRIORITIES = sys.platform == "linux"
-"""Whether each thread has its own nice value."""
 
 
 def _unsupported(what: str) -> OSError:
@@ -259,6 +257,9 @@ HAS_PROC = sys.platform == "linux"
 _MADV_WIPEONFORK = 18
 _PR_SET_CHILD_SUBREAPER = 36
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_IOPRIO_CALLS = {"x86_64": (251, 252), "aarch64": (30, 31), "riscv64": (30, 31)}
+"""The numbers of `ioprio_set` and `ioprio_get`."""
+_IOPRIO_WHO_PROCESS, _IOPRIO_CLASS_SHIFT, _IOPRIO_CLASS_BE, _IOPRIO_LEVEL = 1, 13, 2, 5
 
 
 def _read_proc(name: str) -> str:
@@ -318,6 +319,47 @@ def pin_to_cores(cores: Sequence[int]) -> None:
     """Run this process only on these cores. Does nothing on systems other than Linux."""
     if sys.platform == "linux":
         os.sched_setaffinity(0, cores)
+
+
+def core_use(pid: int) -> tuple[float, bool]:
+    """Return the CPU seconds of a process, and whether one of its threads has or awaits a core. Raises OSError."""
+    if not HAS_PROC:
+        raise _unsupported("/proc")
+    threads = [_read_proc(f"{pid}/task/{each}/stat").rpartition(")")[2].split() for each in _threads_of(pid)]
+    ticks = sum(int(fields[11]) + int(fields[12]) for fields in threads)
+    return ticks / os.sysconf("SC_CLK_TCK"), any(fields[0] == "R" for fields in threads)
+
+
+def enter_idle_policy(pid: int) -> None:
+    """Give a new child only idle cores. It keeps its turn at the disk, which that policy would also take away.
+
+    Raises OSError, also if this process has a special policy itself.
+    """
+    if sys.platform == "linux" and sys.maxsize > 1 << 32 and os.uname().machine in _IOPRIO_CALLS:
+        if os.sched_getscheduler(pid) != os.SCHED_OTHER:
+            raise _unsupported("policy below that of this process")
+        set_priority, get_priority = _IOPRIO_CALLS[os.uname().machine]
+        if not _system_call(get_priority, _IOPRIO_WHO_PROCESS, pid) >> _IOPRIO_CLASS_SHIFT:
+            priority = _IOPRIO_CLASS_BE << _IOPRIO_CLASS_SHIFT | _IOPRIO_LEVEL
+            _system_call(set_priority, _IOPRIO_WHO_PROCESS, pid, priority)
+        os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
+    else:
+        raise _unsupported("SCHED_IDLE")
+
+
+def leave_idle_policy(pid: int) -> bool:
+    """Undo `enter_idle_policy`. Returns False if that fails: it needs CAP_SYS_NICE, or a raised RLIMIT_NICE."""
+    if sys.platform == "linux":
+        try:
+            for thread in _threads_of(pid):
+                os.sched_setscheduler(thread, os.SCHED_OTHER, os.sched_param(0))
+        except OSError:
+            return False
+    return True
+
+
+def _threads_of(pid: int) -> list[int]:
+    return list(map(int, os.listdir(f"/proc/{pid}/task")))
 
 
 def open_pidfd(pid: int) -> int | None:

@@ -1,7 +1,8 @@
 """Background scrub: re-reads all tables at a limited rate, to find damage while other copies still exist.
 
-A daemon thread of low priority reads a slice, updates a checksum (both in C) and sleeps. It
-only needs the list of tables, changes nothing, and nothing waits for it, so a slow disk slows down only the scrub.
+A daemon thread reads a slice, updates a checksum (both in C) and sleeps. It only needs the list of tables, changes
+nothing, and nothing waits for it, so a slow disk slows down only the scrub. It has the normal priority: while a thread
+waits for a core, it may hold the interpreter.
 Damage is logged as `table_corrupt` and listed in `findings`.
 
 Invariants: a damaged table is reported only if it is still in use after the check, not if a compaction has removed it;
@@ -13,11 +14,9 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 import google_crc32c
 
-from shardkv.base.system import HAS_THREAD_PRIORITIES
 from shardkv.errors import Corruption, StorageError
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.damage import Damage
@@ -33,7 +32,6 @@ START_DELAY_S = 60.0
 PASS_INTERVAL_S = 3600.0
 """Minimum time between the starts of two passes, so that small stores are not read constantly."""
 SLICE_BYTES = 256 * 1024
-_NICENESS = 10
 _JOIN_S = 2.0
 
 
@@ -111,9 +109,6 @@ class Scrub:
         }
 
     def _run(self) -> None:
-        if HAS_THREAD_PRIORITIES:
-            with suppress(OSError):
-                os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICENESS)
         pause_s = self._start_delay_s
         while not self._closed.wait(pause_s):
             started = time.monotonic()

@@ -72,6 +72,8 @@ CONSTANTS = {
 }
 """By module: the small value of each."""
 COMPANIONS = {
+    "COPY_BYTES_MIN": (f"{ENGINE}.compaction.flusher", "INSTALLED_TABLETS_MAX", 1),
+    "_GATHER_BYTES": (f"{ENGINE}.compaction.compactor", "STEP_CHECKS", 2),
     "WINDOW_BYTES_MAX": (f"{ENGINE}.tables.scan_places", "CURSOR_BYTES_MAX", 2000),
     "GROUP_BLOCKS": (f"{ENGINE}.tables.block_cache", "TABLES_PER_CACHE_MIN", 0),
 }

@@ -2,8 +2,8 @@
 
     slice = [index, records, rows]          msgpack; rows = Columns (keys, kinds, versions, expiries, values)
 
-Memtables are dumped oldest first, so the last row of a key is its newest. A slice has some 2,000 rows, or fewer if they
-are large. Creating it takes a few milliseconds, during which no other request is served. Rows are sorted only inside a
+Memtables are dumped oldest first, so the last row of a key is its newest. A slice has some 500 rows, or fewer if they
+are large. Creating it takes about a millisecond, during which no other request is served. Rows are sorted only inside a
 slice: sorting all of them would make the memtables sort their keys from then on, even if they are never scanned.
 
 Invariant: the dump has the rows of that point in time, whatever is written later. The memtables track later writes
@@ -22,7 +22,7 @@ from shardkv_node.engine.memtable.view import MemtableView
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tablets.tablet import Tablet
 
-SLICE_ROWS = 2048
+SLICE_ROWS = 512
 SLICE_BYTES = 256 * 1024
 
 
