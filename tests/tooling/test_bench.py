@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import capacity, crowds, kinds, many_nodes, overload, spread
+from tests.bench import capacity, crowds, kinds, many_nodes, overload, postgres, spread
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.bench.interfaces import __main__ as interfaces
 from tests.bench.stores import BenchStore
@@ -120,6 +120,14 @@ def test_the_kinds_of_keyspaces_are_compared(name):
     head, _, *rows = (line.split(" | ") for line in last.splitlines())
     assert head[1:] == ["range", "hash", "range / hash |"]
     assert rows and all(len(row) == len(head) for row in rows)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not postgres.programs(), reason="needs PostgreSQL")
+def test_the_tails_of_both_stores_are_measured(tmp_path):
+    pytest.importorskip("psycopg")
+    assert bench.main(["tails", "--scale=0.005", "--rounds=1", f"--output={tmp_path}/page.md"]) == 0
+    assert "| get, p99.9, ms | " in sections(tmp_path / "page.md")["tails.beside_writes"]
 
 
 @pytest.mark.long
