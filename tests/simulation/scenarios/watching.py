@@ -300,6 +300,8 @@ def halves_count_their_history_once():
     for change in (_split, _split, _merge, _merge):
         change(story), run(2.5)
         expect(_history_bytes(story) < 50_000, f"The history counts for too much: {_history_bytes(story)}.")
+        listed = sum(each.bytes for each in story.admin.history())
+        expect(40_000 < listed < 50_000, f"The listing has {listed} bytes of history.")
     expect(len(behind.read()) == 3 * len(KEYS), "A watcher got a gap.")
     return story
 
