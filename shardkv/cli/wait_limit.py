@@ -7,6 +7,7 @@ polls the cluster ends, without knowing of the limit. The work itself continues.
 import functools
 import time
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 import click
@@ -30,6 +31,12 @@ class TimeIsUp(Exception):
         return DeadlineExceeded(f"Stopped waiting after {self.limit_s:g} s. {state}".rstrip(), hint=hint, detail=detail)
 
 
+def time_left_s() -> float:
+    """Return the remaining seconds of the command, for a wait that sends no request. Raises TimeIsUp."""
+    limit = TIME_LEFT.get()
+    return inf if limit is None else limit()
+
+
 def with_wait_limit[R](command: Callable[..., R]) -> Callable[..., R]:
     """Let --timeout limit the whole command. Put it above `with_admin` or `with_target`, whose option it replaces."""
     params = getattr(command, "__click_params__", [])
@@ -42,13 +49,13 @@ def with_wait_limit[R](command: Callable[..., R]) -> Callable[..., R]:
             return command(*args, **options)
         end = time.monotonic() + to_timeout_s(limit_s, 0)
 
-        def time_left_s() -> float:
+        def remaining_s() -> float:
             if (left_s := end - time.monotonic()) <= 0:
                 raise TimeIsUp(limit_s)
             return left_s
 
         try:
-            with TIME_LEFT.set(time_left_s):
+            with TIME_LEFT.set(remaining_s):
                 return command(*args, **options)
         except TimeIsUp as up:
             raise up.error(hint="What has started continues in the cluster; see `shardkv cluster status`.") from None

@@ -6,9 +6,10 @@ processes, a process serves if it answers a ping, and the launcher is the proces
 
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 lazy import psutil
@@ -320,29 +321,32 @@ def _records(layout: ClusterPaths) -> list[ProcessRecord]:
 # Stopping
 
 
-def stop_cluster(layout: ClusterPaths, *, grace_s: float) -> list[str]:
+def stop_cluster(layout: ClusterPaths, *, grace_s: float, time_left_s: Callable[[], float] = lambda: inf) -> list[str]:
     """Stop all processes, through the launcher if one runs. Return the names of those that ran.
 
-    `grace_s`: time for the processes of each role to stop before they are killed. Raises LaunchError.
+    `grace_s`: time for the processes of each role to stop before they are killed. `time_left_s`: the limit of the
+    caller, which raises its own error to end the wait. Raises LaunchError.
     """
     if is_adopted(layout.cluster_file):
         cluster_files(layout)  # which says so
     names = {record.name for record in find_running(layout)}
     if reachable_launcher(layout) is None and not names:
         cluster_files(layout)
-    remaining = stop_processes(layout, grace_s)
+    remaining = stop_processes(layout, grace_s, time_left_s)
     with suppress(StorageError):
         _record_stopped(layout)
     return sorted(names | {record.name for record in remaining})
 
 
-def stop_processes(layout: ClusterPaths, grace_s: float) -> list[ProcessRecord]:
+def stop_processes(
+    layout: ClusterPaths, grace_s: float, time_left_s: Callable[[], float] = lambda: inf
+) -> list[ProcessRecord]:
     """Stop the launcher, and then the processes that it has left. Return those. Raises LaunchError."""
     if (pid := reachable_launcher(layout)) is not None:
-        _stop_launcher(layout, pid, grace_s)
+        _stop_launcher(layout, pid, grace_s, time_left_s)
     remaining = find_running(layout)
     adopted = [(record, process) for record in remaining if (process := take_over(record, layout)) is not None]
-    stop_in_order(adopted, grace_s)
+    stop_in_order(adopted, grace_s, interrupted=lambda: time_left_s() <= 0)
     return remaining
 
 
@@ -361,7 +365,7 @@ def _record_stopped(layout: ClusterPaths) -> None:
         remove_folder(layout, cluster.sockets)
 
 
-def _stop_launcher(layout: ClusterPaths, pid: int, grace_s: float) -> None:
+def _stop_launcher(layout: ClusterPaths, pid: int, grace_s: float, time_left_s: Callable[[], float]) -> None:
     """Send SIGTERM to the launcher, which then stops its cluster; SIGKILL if it does not end in time."""
     try:
         launcher = RunningProcess(pid, birth_of(pid) or "")
@@ -373,6 +377,6 @@ def _stop_launcher(layout: ClusterPaths, pid: int, grace_s: float) -> None:
     launcher.send(signal.SIGTERM)
     end = time.monotonic() + 3 * (grace_s + KILL_WAIT_S)
     while not launcher.ended() and time.monotonic() < end:
-        wait_for_end([launcher], end - time.monotonic())
+        wait_for_end([launcher], min(end - time.monotonic(), time_left_s()))
     launcher.send(signal.SIGKILL)
     launcher.reap()

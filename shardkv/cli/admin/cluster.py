@@ -40,6 +40,7 @@ from shardkv.cli.options import (
     yes_option,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
+from shardkv.cli.wait_limit import TimeIsUp, time_left_s, with_wait_limit
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
 from shardkv.servers.server_command import config_option, durability_option, insecure_option, lua_option
 lazy from shardkv.admin import Admin
@@ -531,6 +532,7 @@ def restart(
 @expected_router_option
 @config_option
 @json_option()
+@with_wait_limit
 def down(data_dir: str | None, config_file: str | None) -> None:
     """Shut the cluster down cleanly. Your data is kept.
 
@@ -540,8 +542,12 @@ def down(data_dir: str | None, config_file: str | None) -> None:
     """
     config, layout = _layout(data_dir, config_file)
     launched = launcher_pid(layout) is not None
-    with message_when_slow(f"Stopping the cluster in {layout.directory} ..."):
-        stopped = stop_cluster(layout, grace_s=config.launcher.stop_grace_ms / 1000)
+    grace_s = config.launcher.stop_grace_ms / 1000
+    try:
+        with message_when_slow(f"Stopping the cluster in {layout.directory} ..."):
+            stopped = stop_cluster(layout, grace_s=grace_s, time_left_s=time_left_s)
+    except TimeIsUp as up:
+        raise up.error("Some processes still run.", hint="Repeat the command to stop them.") from None
     text = f"Stopped {', '.join(stopped) or 'the launcher'}. The data stays in {layout.directory}."
     if not stopped and not launched:
         text = f"The cluster in {layout.directory} was not running."

@@ -1,5 +1,6 @@
 """Every command that waits can be given a limit."""
 
+import signal
 import sys
 from unittest.mock import MagicMock, Mock
 
@@ -13,7 +14,7 @@ from tests.worlds.cluster import cluster_world
 
 SHARED_LIMIT = """
     cluster add-node; cluster compact; cluster rebalance; cluster remove-node; cluster resize; cluster set-replicas;
-    cluster verify; drop-range; host remove; job watch; keyspace set; shard merge; shard move; shard split
+    cluster down; cluster verify; drop-range; host remove; job watch; keyspace set; shard merge; shard move; shard split
 """
 OWN_LIMIT = {
     "--timeout": """
@@ -29,7 +30,7 @@ RUN_UNTIL_STOPPED = """
     web
 """
 WITHOUT_REQUESTS = """
-    backup list; backup new-key; backup unlock; cluster down; cluster renew-certificate; completion; meta rebuild;
+    backup list; backup new-key; backup unlock; cluster renew-certificate; completion; meta rebuild;
     host check; host close-old-access; host kubernetes-secret; host renew-certificates; host secret; host service;
     host uninstall; store
 """
@@ -83,3 +84,17 @@ def test_a_wait_ends_at_its_limit_and_the_job_continues(run, world):
 def test_the_limit_ends_a_wait_that_is_not_for_a_job(run, world):
     done = run("cluster", "add-node", "--host", "127.0.0.1", "--timeout", "1", "--router", world.address)
     assert done.code == 3 and "Stopped waiting after 1 s." in done.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_launcher", [True, False])
+def test_down_stops_waiting_for_a_frozen_node_and_a_second_run_finishes(run, tmp_path, has_launcher):
+    with cluster_world(tmp_path, "--nodes", "1", "--shards", "1", config="[launcher]\nstop_grace_ms = 60000") as world:
+        down = ("cluster", "down", "--data-dir", str(world.data_dir))
+        if not has_launcher:
+            world.kill("launcher")
+        world.kill("node-1", number=signal.SIGSTOP)
+        done = run(*down, "--timeout", "1")
+        world.kill("node-1", number=signal.SIGCONT)
+        assert done.code == 3 and "Stopped waiting after 1 s. Some processes still run." in done.err
+        assert run(*down).code == 0 and b"was not running" in run(*down).out
