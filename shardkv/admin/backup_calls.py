@@ -32,7 +32,7 @@ _LIMIT: ContextVar[TimeLimit] = ContextVar("backup_limit")
 
 @contextmanager
 def limited_to(timeout: float | None) -> Iterator[None]:
-    """Limit the backups and restores of a block. Raises DeadlineExceeded, with the state that they leave."""
+    """Limit the backups, restores and promotions of a block. Raises DeadlineExceeded, with the state they leave."""
     if timeout is None:
         yield
         return

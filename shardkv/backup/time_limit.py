@@ -1,4 +1,4 @@
-"""`TimeLimit`: ends a whole backup or restore as Ctrl-C does, and knows what that leaves.
+"""`TimeLimit`: ends a whole backup, restore or promotion as Ctrl-C does, and knows what that leaves.
 
 Invariant: it interrupts only the thread that created it, and only once, so the cleanup can still make requests.
 """

@@ -36,6 +36,7 @@ GAP_WAIT_S = 5.0
 """How long a promotion waits for an object that is missing between others."""
 ID_BYTES = 8
 UNTOLD = "The source may still take writes: stop it, or keep all programs away from it."
+_REPEAT = "Repeat the promotion to finish it."
 _OTHER_WAY = (
     "To promote the standby with only the data that it has, and without telling the source, pass --without-location."
 )
@@ -86,6 +87,7 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
     source = _open_source(site, location, role.peer)
     with _naming_the_other_way():
         first_marks = source.last_marks()
+    site.cluster.limit.leaves("This cluster is still a standby.", _REPEAT)
     with advising_on_room(site), taking_over(site, role, source, gap_s=GAP_WAIT_S) as applier:
         with _naming_the_other_way():  # first, so that a standby that cannot take over does not stop its source
             marks = applier.catch_up(accepts_gaps=True)
@@ -95,6 +97,7 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
         _check_whole(positions, site.cluster.topology())
         claim, telling = None, TellingResult()
         if not is_rehearsal:
+            site.cluster.limit.leaves("This cluster is still a standby, and its source may become read-only.", _REPEAT)
             upstream = positions.upstream(own_id, applier.writer.role)
             claim = _new_claim(applier.writer.role, upstream, recorded_term(source.objects, source.cluster_id))
             telling = tell(own_id, claim, location, upstream)
@@ -219,6 +222,7 @@ def promote_as_it_is(site: SiteAccess, role: RoleDocument, *, is_rehearsal: bool
 
 def promote_again(site: SiteAccess, claim: PromotionClaim, location: Location | None) -> Promotion:
     """Tell the sources that a promotion has not told. Raises StorageError if that is still not possible."""
+    site.cluster.limit.leaves(f"This cluster takes writes. {UNTOLD}", _REPEAT)
     topology = site.cluster.topology()
     own_id, telling = cluster_id_of(topology), tell_untold(site, topology, location)
     if telling.untold:
@@ -262,6 +266,7 @@ def open_standby(
     term = max(_opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP), claim.term if claim else 0)
     warnings += [_successor_warning(each) for each in topology.role.successors(upstream)]
     kind = {"is_rehearsal": is_rehearsal, "is_switch": is_switch}
+    writer.cluster.limit.lift()  # the caller must learn that the cluster takes writes
     writer.change_role(lambda now: role_changes.open_for_writes(now, own_id, upstream, term, claim, **kind))
     problems = [*unconfirmed(writer.site)]
     return Promotion(own_id, role.peer, positions.taken_ms, is_switch, [*problems, *warnings], problems=problems)

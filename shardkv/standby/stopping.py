@@ -49,6 +49,7 @@ def reopen(site: SiteAccess) -> Promotion:
     for rival in _unread_promotions(seen, own_id):
         note_rival(site.cluster, rival)
     own_term = highest_term(topology)
+    site.cluster.limit.lift()  # the caller must learn that the cluster takes writes
     role = site.change_role(lambda role: role_changes.reopen(role, seen, _term_above_rivals(role, own_term))).before
     accepted = role_changes.accepted_by_reopening(role)
     others = sorted({role.peer, *(each.cluster_id for each in accepted)} - {"", role.rehearsed_source})

@@ -59,7 +59,7 @@ wait_option = click.option(
 
 
 def with_time_limit[R](command: Callable[..., R]) -> Callable[..., R]:
-    """Let --timeout limit a whole backup or restore. Put it above `with_admin`, whose option it replaces.
+    """Let --timeout limit a whole backup, restore or promotion. Put it above `with_admin`, whose option it replaces.
 
     Requests keep their own timeout. A longer one would also let a backup hold all writes for longer.
     """

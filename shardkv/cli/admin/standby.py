@@ -15,6 +15,7 @@ from shardkv.cli.admin.backup_options import (
     key_option,
     location_argument,
     rate_option,
+    with_time_limit,
 )
 from shardkv.cli.admin.backup_progress import BackupProgress
 from shardkv.cli.admin_options import plain, require_whole_cluster, selected_address, with_admin
@@ -143,6 +144,7 @@ def run(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
 )
 @click.option("--accept-rehearsal-writes", is_flag=True, help="Make a rehearsal real, with the writes of its test.")
 @json_option()
+@with_time_limit
 @with_admin
 def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
     """Apply the last stored moment, tell the source to become read-only, and take writes. LOCATION is by default the

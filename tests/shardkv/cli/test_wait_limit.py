@@ -18,7 +18,7 @@ SHARED_LIMIT = """
 """
 OWN_LIMIT = {
     "--timeout": """
-        backup create; backup restore;
+        backup create; backup restore; standby promote;
         cluster restart; cluster up; cluster wait; keyspace create; keyspace drop; standby switch;
         host rebuild-metadata; host restart; host up; host upgrade
     """,

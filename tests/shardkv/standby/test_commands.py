@@ -312,6 +312,16 @@ def test_a_promotion_asks_for_a_missing_key_and_says_at_once_what_it_waits_for(s
 
 
 @pytest.mark.long
+def test_a_promotion_stops_at_its_limit_and_can_be_repeated(s, capsys):
+    with mock_s3() as server:
+        server.fault = lambda method, key: 503
+        assert command(s.west, "promote", LOCATION, "--timeout", "1") == 3
+    assert "Stopped after 1 s. Nothing was changed." in capsys.readouterr().err
+    assert command(s.west, "promote", "--timeout", "10m") == 0
+    s.west.db.put("second", "2")
+
+
+@pytest.mark.long
 def test_a_promotion_warns_of_a_source_that_runs_and_of_an_old_moment(s):
     site = s.west.admin._site(None)
     source = StandbySource(site.cluster, s.location)
