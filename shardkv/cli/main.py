@@ -205,6 +205,7 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
     """
     if ctx.invoked_subcommand == "store":  # these commands work offline, and may take long
         ctx.with_resource(message_when_slow("Still working on the store ..."))
+        ctx.meta["shardkv.show_json"] = current_output().add  # the node's package cannot import this one
 
 
 def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = None) -> int:

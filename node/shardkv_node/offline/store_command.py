@@ -12,7 +12,6 @@ import click
 lazy import msgspec
 
 from shardkv.base.units import counted
-from shardkv.cli.json_output import current_output
 lazy from shardkv_node.engine.files.vfs import OsVfs
 lazy from shardkv_node.engine.manifest.identity import read_identity
 lazy from shardkv_node.engine.tables.format import FORMAT_VERSION
@@ -105,7 +104,7 @@ def verify(path: str, as_json: bool) -> int:
     else:
         report = verify_file(vfs, kind, found)
     if as_json:
-        current_output().add(msgspec.to_builtins({"path": found, **asdict(report)}))
+        _show_report({"path": found, **asdict(report)})
     else:
         for note in report.notes:
             click.echo(f"Note: {note}")
@@ -193,7 +192,7 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
         "warnings": report.warnings,
     }
     if as_json:
-        current_output().add(msgspec.to_builtins(facts))
+        _show_report(facts)
     else:
         for loss in report.losses:
             click.echo(f"Damaged: {loss}")
@@ -321,6 +320,12 @@ def _bytes_bar(total: int, what: str) -> Iterator[Callable[[int], None]]:
 
 def _bytes_below(directory: str) -> int:
     return sum(os.path.getsize(os.path.join(folder, name)) for folder, _, names in os.walk(directory) for name in names)
+
+
+def _show_report(report: dict[str, Any]) -> None:
+    """Print a report as JSON. Under `shardkv`, that command prints it, with the error of a failure."""
+    show = click.get_current_context().meta.get("shardkv.show_json", lambda fields: click.echo(_json(fields)))
+    show(msgspec.to_builtins(report))
 
 
 def _json(value: object) -> str:
