@@ -17,6 +17,7 @@ import pytest
 from shardkv import Admin, ConditionFailed, WriteBatch
 from shardkv.base import extras
 from shardkv.cli.main import main
+from shardkv.control.status.findings import CODES, WORST_FIRST
 from shardkv.servers.web.exposition import DETAILS
 from tests.worlds.cluster import frozen, shardkv
 from tests.worlds.etcd_cluster import etcd_cluster
@@ -264,6 +265,9 @@ def prometheus(world, tmp_path):
             process.kill()
 
 
+FINDING_SELECTOR = re.compile(r"(?<=shardkv_finding)\{.*?\}")
+
+
 @pytest.mark.long
 @needs_prometheus
 def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(world, prometheus):
@@ -278,6 +282,11 @@ def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(wor
     assert len(queries) > 40
     for query in queries:
         query = query.replace("$job", "shardkv").replace("$__rate_interval", "1m")
+        # A finding has a series only while it holds, so check its selector here, and query those that the cluster has.
+        for label, values in re.findall(r'(code|severity)(?:=|!~)"(.*?)"', "".join(FINDING_SELECTOR.findall(query))):
+            known = CODES if label == "code" else WORST_FIRST
+            assert all(any(re.fullmatch(value, each) for each in known) for value in values.split("|")), query
+        query = FINDING_SELECTOR.sub("", query)
         until(lambda query=query: prometheus("query", query=query)["result"], what=query)
     until(lambda: prometheus("query", query='ALERTS{alertname="ShardkvBackupOld", alertstate="firing"}')["result"])
 
