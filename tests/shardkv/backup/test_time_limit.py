@@ -32,6 +32,7 @@ def stopped_in(clock, phase, call, *arguments, **options):
     return raised.value
 
 
+@pytest.mark.long
 def test_a_backup_and_a_restore_continue_after_their_limit(world, tmp_path, clock):
     admin = world.admin
     fill(world, "default")

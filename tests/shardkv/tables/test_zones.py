@@ -156,6 +156,7 @@ class Task:
     done: datetime | None = None
 
 
+@pytest.mark.long
 def test_a_write_finds_the_only_time_among_none(engine):
     table = engine.table(Table("tasks", Task, key="user", indexes={"done": ("user", "done")}))
     table.put_many(Task(f"{number:04}", AWARE if number == 1100 else None) for number in range(2200))
