@@ -80,7 +80,7 @@ async def test_a_first_call_may_exceed_the_defaults(raised, direct):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "exporting", "importing"),
-    [("a.jsonl", [], []), ("a.csv", ["--format=jsonl"], []), ("a", ["--format=parquet"], ["--jobs=2"])],
+    [("a.jsonl", [], []), ("a.txt", ["--format=jsonl"], []), ("a", ["--format=parquet"], ["--jobs=2"])],
 )
 def test_what_commands_export_they_can_import(raised, run, tmp_path, monkeypatch, name, exporting, importing):
     monkeypatch.chdir(tmp_path)
