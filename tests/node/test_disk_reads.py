@@ -455,7 +455,7 @@ async def test_a_batch_checks_large_rows_in_steps_and_sees_later_changes(tmp_pat
             if change == "flush":
                 await node.flush()
             else:
-                monkeypatch.setattr(type(tablet), "get", lambda self, key: None if key == b"01" else 1 / 0)
+                monkeypatch.setattr(type(tablet), "exists", lambda self, key: False if key == b"01" else 1 / 0)
 
         monkeypatch.setattr(DiskReads, "fetch_all", fetch_and_change)
         reply = await node.ask(write(2, DELETE, dict.fromkeys(LARGE, b""), [ONE] * 40, want=WANT_EXISTED))
@@ -472,7 +472,7 @@ async def test_the_sizes_of_noted_rows_are_known_without_their_values(tmp_path, 
         shard.uncounted = None
         for key in LARGE:
             tablet.note(key)
-        monkeypatch.setattr(type(tablet), "get", None)
+        monkeypatch.setattr(type(tablet), "stored_head", None)
         assert [shard.size_of(b"00"), shard.size_of(b"01")] == [10_002, 10_002]
         node.now_ms += 2000
         assert shard.size_of(b"00") == 0
@@ -483,8 +483,8 @@ async def test_a_batch_reads_few_values_in_one_step_that_it_does_not_return(tmp_
     monkeypatch.setattr(row_reads, "UNWANTED_BYTES_MAX", 25_000)
     async with cold_node(tmp_path, LARGE) as node:
         await node.ask(get(1, *LARGE))
-        get_row = Mock(wraps=node.store.get_row)
-        monkeypatch.setattr(node.store, "get_row", get_row)
+        get_row = Mock(wraps=node.store.get_small_row)
+        monkeypatch.setattr(node.store, "get_small_row", get_row)
         reply = await node.ask(get(2, *LARGE, b"none", want=WANT_VERSIONS | WANT_NO_VALUES))
         assert (reply.values, get_row.call_count) == ([*[b""] * 40, None], 3)
 

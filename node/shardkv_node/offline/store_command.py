@@ -211,7 +211,7 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
 @click.option(
     "--rewrite-filters",
     is_flag=True,
-    help="Also rewrite the tables whose filters have an old format, which does not speed up gets in hash keyspaces.",
+    help="Also rewrite the tables with the filters or indexes of an earlier release, which make some reads slower.",
 )
 def compact(path: str, as_json: bool, rewrite_filters: bool) -> int:
     """Merge all tables into one level. This frees the space of overwritten and deleted rows.

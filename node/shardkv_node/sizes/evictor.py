@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import compress, repeat
-from operator import add, and_
+from operator import and_
 
 from shardkv.errors import ShardFenced
 from shardkv.wire.sizes import EvictionOrder
@@ -120,14 +120,14 @@ class Evictor:
         scanned = shard.scan(self._hand)
         if scanned is None:
             return False
-        page, kinds = scanned
+        page, all_sizes, kinds = scanned
         assert page.versions is not None and page.expiries is not None
         lowest_spared = RowKind.TOKEN if shard.spares_tokens else RowKind.SPARED  # Z13
         is_old = [
             *map(and_, map(self._stamp_max.__ge__, page.versions), map(lowest_spared.__gt__, kinds), strict=False)
         ]
         keys = [*compress(page.keys, is_old)]
-        sizes = map(add, map(len, keys), map(len, compress(page.values, is_old)), strict=False)
+        sizes = compress(all_sizes, is_old)
         rows = zip(keys, zip(sizes, compress(page.expiries, is_old), compress(kinds, is_old), strict=True), strict=True)
         shard.candidates.update(compress(rows, map(self._stamp_max.__ge__, self._reads.stamps(keys, repeat(0)))))
         for key in shard.last_rows.keys() & keys:  # their write is in flight

@@ -6,7 +6,9 @@ Invariant: the total has exactly the rows below `uncounted`, as they are after t
 group may still be in flight, so a scan takes its keys from `last_rows`.
 """
 
+from bisect import bisect_left
 from collections.abc import Mapping
+from operator import add
 
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
@@ -86,18 +88,16 @@ class ShardSize:
 
     def size_of(self, key: bytes) -> int:
         """Return the size of an applied row; 0 if there is none. Raises StorageError."""
-        if self._tablet.noted(key) is not None:
-            return self._applied(key)[0]
-        value = self._tablet.get(key)
-        return 0 if value is None else len(key) + len(value)
+        head = self._tablet.get_sized_head(key)
+        return 0 if head is None else len(key) + head[1]
 
     def _applied(self, key: bytes) -> Row:
-        noted = self._tablet.noted(key)  # reading many large values again would be a long step
-        if noted is not None and (kind := kind_of_large(key)) is not None:
-            has_expired = noted.has_expired(self._tablet.clock)
-            return ABSENT if has_expired else (len(key) + noted.value_bytes, noted.expiry_ms, kind)
-        row = self._tablet.get_row(key)
-        return ABSENT if row is None else row_of(key, row[0], row[2])
+        head = self._tablet.get_sized_head(key)
+        if head is None:
+            return ABSENT
+        (value, _, expiry_ms), size = head
+        kind = kind_of(key, value, expiry_ms) if len(value) == size else kind_of_large(key, value)
+        return len(key) + size, expiry_ms, kind
 
     def write(self, rows: Mapping[bytes, Row]) -> int:
         """Count the rows of a group that was just sequenced. Returns the growth, or for uncounted keys, the most that
@@ -130,8 +130,11 @@ class ShardSize:
         self.timeline.mark(version, now_ms)
         return growth + live.total
 
-    def scan(self, start: bytes) -> tuple[ScanPage, list[RowKind]] | None:
-        """Return the next applied rows with their kinds, and sample some. None: call it again. Raises StorageError."""
+    def scan(self, start: bytes) -> tuple[ScanPage, list[int], list[RowKind]] | None:
+        """Return the next applied rows with their sizes and kinds, and sample some. None: call it again.
+
+        Raises StorageError.
+        """
         tablets = [self.period.tablet]
         if not self._store.ready_to_scan(tablets):
             return None
@@ -146,16 +149,21 @@ class ShardSize:
             with_expiries=True,
             with_versions=True,
             shards=[self._views.newest.shards.get(self.period.shard)],
+            cuts_values=True,
         )
         assert page.versions is not None and page.expiries is not None
         kinds = [*map(kind_of, page.keys, page.values, page.expiries, strict=False)]
+        sizes = [*map(add, map(len, page.keys), map(len, page.values), strict=False)]
+        for key, value_bytes in (page.cut_sizes or {}).items():
+            if (place := bisect_left(page.keys, key)) < len(page.keys):  # else it did not fit into the page
+                sizes[place], kinds[place] = len(key) + value_bytes, kind_of_large(key, page.values[place])
         for kind, sample in self._samples.items():
             for place in sample.chosen(page.keys) if kind in kinds else ():
                 key = page.keys[place]
                 if kinds[place] is kind and key not in self.last_rows:
-                    sample.put(key, page.versions[place], len(key) + len(page.values[place]), page.expiries[place])
+                    sample.put(key, page.versions[place], sizes[place], page.expiries[place])
             sample.trim(self._store.time_ms())
-        return page, kinds
+        return page, sizes, kinds
 
     def count_step(self) -> None:
         """Count the next rows. Requires: no group is in flight that `write` has not seen. Raises StorageError."""
@@ -164,7 +172,7 @@ class ShardSize:
         scanned = self.scan(start)
         if scanned is None:
             return
-        page, kinds = scanned
+        page, sizes, kinds = scanned
         assert page.expiries is not None
         stop, now_ms = page.frontier, self._store.time_ms()
         written = {key: row for key, row in self.last_rows.items() if start <= key and (stop is None or key < stop)}
@@ -172,13 +180,12 @@ class ShardSize:
             if size and kind in self._samples:  # neither `write` nor `scan` has sampled it
                 self._samples[kind].put(key, self._store.groups.last_version, size, expiry_ms)
         if written or any(page.expiries) or any(kinds):
-            stored = zip(page.keys, page.values, page.expiries, kinds, strict=True)
-            rows = {key: (len(key) + len(value), expiry_ms, kind) for key, value, expiry_ms, kind in stored} | written
+            rows = dict(zip(page.keys, zip(sizes, page.expiries, kinds, strict=True), strict=True)) | written
             for size, expiry_ms, kind in rows.values():
                 self.live.add(size, expiry_ms, now_ms)
                 if kind:
                     self._parts[kind].add(size, expiry_ms, now_ms)
         else:
-            self.live.add(sum(map(len, page.keys)) + sum(map(len, page.values)), 0, now_ms)
+            self.live.add(sum(sizes), 0, now_ms)
         self.uncounted = stop
         self.is_damaged = self.is_damaged and stop is not None

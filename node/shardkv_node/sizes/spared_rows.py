@@ -31,12 +31,13 @@ _BY_KEY = re.compile(
 _BY_KEY_AND_VALUE = [
     (re.compile(key, re.DOTALL), re.compile(value))
     for key, value in [
-        (rb"%s(?:\{%s\}|%s)(?:%s)*+" % (_TABLE, _PART, _PART, _PART), rb"\s*\{"),  # a record of TABLES.md
-        (rb".+:result:[0-9a-f]{32}", rb'\{"format":\d+,"id":'),  # contrib/tasks/format.py
+        (rb"%s(?:\{%s\}|%s)(?:%s)*+" % (_TABLE, _PART, _PART, _PART), rb"\s*\{|\s{40}"),  # a record of TABLES.md
+        (rb".+:result:[0-9a-f]{32}", rb'\{"format":\d{1,20},"id":'),  # contrib/tasks/format.py
         (rb"[^{]+:group:\{[^}]+\}:.+", rb"\Z"),  # contrib/channels/format.py
         (rb"[^{]+:channel:\{[^}]+\}:[0-9a-f]{24}", rb"\x93\x01"),
     ]
 ]
+"""The first 40 bytes of a value decide, since the head of a large row has no more."""
 _DEPENDS_ON_VALUE = re.compile(b"|".join(key.pattern for key, _ in _BY_KEY_AND_VALUE), re.DOTALL)
 _SOME_VALUE = re.compile(b"|".join(value.pattern for _, value in _BY_KEY_AND_VALUE))
 
@@ -58,8 +59,6 @@ def kind_of(key: bytes, value: bytes, expiry_ms: int) -> RowKind:
     return RowKind.TOKEN if len(value) == 32 and _TOKEN.fullmatch(value) else RowKind.EVICTABLE
 
 
-def kind_of_large(key: bytes) -> RowKind | None:
-    """Return the kind of a row whose value is too large for a lock. None: that depends on the value."""
-    if _BY_KEY.match(key):
-        return RowKind.SPARED
-    return None if _DEPENDS_ON_VALUE.fullmatch(key) else RowKind.EVICTABLE
+def kind_of_large(key: bytes, start: bytes) -> RowKind:
+    """Return the kind of a row whose value is too large for a lock, given its first 40 bytes."""
+    return kind_of(key, start, expiry_ms=0)

@@ -39,7 +39,7 @@ class ReservedRead:
         for period, part, reservation in parts:
             reservation.alive.clear()  # if the read is repeated, its rows are those of the new moment
             keys = await self._keys_of(period, part)
-            await fetch_rows(self._context, period, keys)
+            await fetch_rows(self._context, period, keys, needs_values=True)
             step = LookupStep()
             for key in keys:
                 period.require_open()

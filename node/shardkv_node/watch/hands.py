@@ -69,7 +69,7 @@ class Hands:
     async def fetch_timers(self, keys: Sequence[bytes]) -> None:
         """Wait until these keys and their timers can be read without the disk."""
         tablet = self.history.tablet
-        lookups: list[Lookup] = [(tablet.touch, key) for key in keys]
+        lookups: list[Lookup] = [(tablet.touch_head, key) for key in keys]
         if tablet.records is not None:
             lookups += [(tablet.records.touch, TIMERS + key) for key in keys]
         await self.disk.prepare(lookups)

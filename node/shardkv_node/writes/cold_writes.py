@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 
 from shardkv.transport.open_request import OpenRequest
-from shardkv.wire.checks import DELETE, PUT
+from shardkv.wire.checks import DELETE, EXPIRE, POP, PUT
 from shardkv.wire.frames import WANT_EXISTED, Write
 from shardkv_node.disk_reads import DiskReads, Lookup
+from shardkv_node.engine.rows.columns import expand_kinds
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
 from shardkv_node.engine.writes.history_rows import TIMERS
@@ -72,11 +73,13 @@ class ColdWrites:
         ends_timers = kinds != PUT and bool(self._watched)  # a delete looks up the timer of a watched key
         sized = self._committer.sized
         if reads_rows or ends_timers or (sized and not sized.isdisjoint(map(served.get, {*routes}))):
-            for route, key in zip(routes, frame.keys, strict=True):
+            for route, key, kind in zip(routes, frame.keys, expand_kinds(kinds, len(frame.keys)), strict=True):
                 if route not in served:
                     continue
                 tablet = tablets[served[route]]
-                if reads_rows or tablet.number in sized:
-                    yield tablet.note if takes_notes else tablet.touch, key
+                if kind in (EXPIRE, POP):  # they log or return the value
+                    yield tablet.touch, key
+                elif reads_rows or tablet.number in sized:
+                    yield tablet.note if takes_notes else tablet.touch_head, key
                 if ends_timers and tablet.number in self._watched and tablet.records is not None:
                     yield tablet.records.touch, TIMERS + key

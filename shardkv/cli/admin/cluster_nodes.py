@@ -446,7 +446,7 @@ def settings(admin: Admin, changes: tuple[str, ...]) -> None:
 @click.option(
     "--rewrite-filters",
     is_flag=True,
-    help="Also rewrite the tables whose filters have an old format, which does not speed up gets in hash keyspaces.",
+    help="Also rewrite the tables with the filters or indexes of an earlier release, which make some reads slower.",
 )
 @json_option()
 @with_wait_limit

@@ -206,3 +206,8 @@ def check_levels(levels: Levels) -> list[str]:
         for one, two in pairwise(tables)
         if one.high > two.low
     ]
+
+
+def without_heads(monkeypatch) -> None:
+    """Write tables as releases up to 0.11.0 did: a large value joins the rows before it, and has no head."""
+    monkeypatch.setattr(f"{TableWriter.__module__}.large_value_bytes", lambda block_bytes: 1 << 40)

@@ -18,12 +18,19 @@ from shardkv_node.reads.row_reads import PAGE_BYTES_MAX, PageBuilder
 from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import commit, open_store
+from tests.node.engine.table_builders import without_heads
 from tests.worlds.memory import allocated_peak
 
 OPTIONS = Options(workers=0, durability="os", disk_reserve_bytes=0, scrub_bytes_per_s=0, l0_compaction_trigger=8)
 LARGE = 50_000
 """The tests shrink the limits to a few such values."""
 KEYS = [b"doc:%03d" % number for number in range(100)]
+
+
+@pytest.fixture(autouse=True, params=["with heads", "without heads"])
+def tables(request, monkeypatch):
+    if request.param == "without heads":
+        without_heads(monkeypatch)
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from unittest.mock import Mock
 
+from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.sizes.recency import Reads
 from shardkv_node.sizes.shard import ABSENT, ShardSize, row_of
 
@@ -10,7 +11,7 @@ def test_rows_that_are_counted_in_flight_join_the_sample():
     """Otherwise only later rows decide what is old, and keys that were just read are evicted."""
     context = Mock()
     context.store.time_ms.return_value = 1000
-    context.store.scan_page.return_value = Mock(keys=[], values=[], versions=[], expiries=[], frontier=None)
+    context.store.scan_page.return_value = ScanPage([], [], None, versions=[], expiries=[])
     context.store.groups.last_version = 7
     context.committer.in_flight_for.return_value = [Mock(tablets=[1])]
     size = ShardSize(context, Mock(tablet=1))

@@ -28,7 +28,7 @@ CACHED = [
 @pytest.mark.parametrize(("key", "value"), CACHED)
 def test_cached_rows_that_only_resemble_others_are_evictable(key, value):
     assert kind_of(key, value, 1) is RowKind.EVICTABLE
-    assert kind_of_large(key) in (None, RowKind.EVICTABLE)
+    assert kind_of_large(key, value.ljust(40, b"x")[:40]) is RowKind.EVICTABLE
 
 
 @pytest.mark.parametrize("codec", ["json", "msgpack"])
@@ -50,7 +50,8 @@ def test_every_key_of_a_table_is_spared():
         parts = [encode_part(text, "text") for text in texts] + [encode_part(rng.uniform(-99, 99), "number")]
         record_id = join_parts(parts, tag=rng.random() < 0.5)
         assert kind_of(keys.prefix + record_id, b"{}", 0) is RowKind.SPARED
-        assert kind_of_large(keys.prefix + record_id) is None
+        large = b" " * rng.randrange(60) + rng.choice([b"{", b"["]) + bytes(400)
+        assert kind_of_large(keys.prefix + record_id, large[:40]) is kind_of(keys.prefix + record_id, large, 1)
         assert kind_of(keys.index_prefix("i") + record_id, record_id, 0) is RowKind.SPARED
     others = keys.definition, keys.progress("i"), keys.builder("i"), keys.migration("~m"), keys.notes("a")
-    assert {*map(kind_of_large, others)} == {RowKind.SPARED}
+    assert {kind_of_large(key, bytes(40)) for key in others} == {RowKind.SPARED}

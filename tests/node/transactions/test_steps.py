@@ -34,7 +34,8 @@ async def test_checks_and_reservations_read_few_large_values_in_one_turn(tmp_pat
         keys = [tag_in(world, 1) + b"%d" % number for number in range(6)]
         await world.ask(put(*keys, value=bytes(MIB)))
         versions = [version for _, version in await found(world, *keys)]
-        monkeypatch.setattr(Tablet, "get_row", counted_get_row)
+        for name in ("get_row", "get_head"):  # a table from before heads returns the whole value to both
+            monkeypatch.setattr(Tablet, name, counted_get_row)
         await claim(ClaimKind.CHECK, Claimed.decode)
         reserved = await claim(ClaimKind.RESERVATION, Claimed.decode, lease_ms=2000)
         rows = await claim(ClaimKind.READ, ClaimedRows.decode, lease_ms=2000, tickets=reserved.tickets)
@@ -52,7 +53,7 @@ async def test_the_check_of_a_range_looks_up_only_the_keys_that_have_changed(tmp
         keys = [tag + b"%d" % number for number in range(40)]
         await world.ask(put(*keys, value=b"v"))
         versions = [version for _, version in await found(world, *keys)]
-        for name in ("get_row", "touch"):
+        for name in ("get_row", "get_head", "touch", "touch_head"):
             monkeypatch.setattr(Tablet, name, noting(getattr(Tablet, name)))
         request = ClaimRequest(ClaimKind.CHECK, OWNER, keys, versions, [], [(tag, tag + b"~")], shards=[(1, 1)])
         assert isinstance(await ask(world, Op.CLAIM, request, Claimed.decode), Claimed)

@@ -149,6 +149,7 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
             self._commits = GroupCommit(self._store, self._tablet, self._gate, self._progress)
             self._guard = self._commits.guard
             self._find, self._find_many = self._store.getters(self._tablet)
+            self._has = self._store.tablets.find(self._tablet).exists
         self._parts = EngineParts(
             self._store, self._tablet, self._gate, self._commits, self._check_usable, self._pin, self._submit
         )
@@ -180,8 +181,14 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
         """This engine, with bytes as values."""
         if self._codec is None:
             return cast(RawStore, self)
-        # A fork may be noticed in the middle of a call, which changes these two in the engine, but not in its copy.
-        view = LayerView(self, _codec=None, _check_usable=self._check_usable, _find=lambda key: self._find(key))
+        # A fork may be noticed in the middle of a call, which changes these three in the engine, but not in its copy.
+        view = LayerView(
+            self,
+            _codec=None,
+            _check_usable=self._check_usable,
+            _find=lambda key: self._find(key),
+            _has=lambda key: self._has(key),
+        )
         return cast(RawStore, view)
 
     def __repr__(self) -> str:
@@ -314,7 +321,7 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
             if self._closed:
                 return
             self._closed = True
-            self._find = self._raise_closed
+            self._find = self._has = self._raise_closed
             self._stopped.set()
             self._commits.close()
         self._store.stop_background()
@@ -324,7 +331,7 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
     def on_fork(self) -> None:
         """Disable the engine in a forked child."""
         self._in_child = True
-        self._find = self._raise_closed
+        self._find = self._has = self._raise_closed
         self._store.forked()
 
     # --- internals ---
@@ -344,7 +351,7 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
             call()
             self._progress.notify_all()
 
-    def _raise_closed(self, key: bytes) -> None:
+    def _raise_closed(self, key: bytes) -> Any:
         self._check_usable()
 
     def _check_usable(self) -> None:

@@ -30,8 +30,10 @@ from shardkv_node.engine.rows.columns import (
     expand_u64,
     pack_u64,
 )
-from shardkv_node.engine.rows.large_values import LargeValues, end_at_dropped
+from shardkv_node.engine.rows.large_values import LargeValues, complete_values, end_at_dropped
 from shardkv_node.engine.rows.source import (
+    UNREAD_ROW_BYTES,
+    CutColumns,
     Gaps,
     MissingPiece,
     NotInMemory,
@@ -40,6 +42,7 @@ from shardkv_node.engine.rows.source import (
     RangeSource,
     RowSource,
     ScanPage,
+    UnreadValue,
 )
 
 ROWS_EXAMINED_MAX = 4 * 1024
@@ -213,19 +216,25 @@ def merge_page(
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(rows, missing)
         try:
-            parts, edge, large = _read_round(tablets, shards, start, stop, rows, room_bytes, page, options)
+            parts, edge, large, unread = _read_round(tablets, shards, start, stop, rows, room_bytes, page, options)
+            keys, values = _live_rows(parts, now_ms, keys_only=options.keys_only)
+            _put_in_scan_order(keys, values, edge, reverse=reverse)
+            if large is not None and large.dropped_bytes:
+                dropped_bytes += large.dropped_bytes
+                if end_at_dropped(keys, values):
+                    edge = _frontier_after(keys[-1], start, stop, reverse=reverse)
+            if unread:
+                dropped_bytes += UNREAD_ROW_BYTES * len(unread)
+                scan = None if options.is_short else (start, stop)
+                missing = complete_values(
+                    page, keys, values, unread, scan, reverse=reverse, rows_max=missing, room_bytes=room_bytes
+                )
         except NotInMemory:
             if rounds < ROUNDS_REPEATED_MAX:
                 raise
             page.frontier = stop if reverse else start
             return page
         rounds += bool(parts)
-        keys, values = _live_rows(parts, now_ms, keys_only=options.keys_only)
-        _put_in_scan_order(keys, values, edge, reverse=reverse)
-        if large is not None and large.dropped_bytes:
-            dropped_bytes += large.dropped_bytes
-            if end_at_dropped(keys, values):
-                edge = _frontier_after(keys[-1], start, stop, reverse=reverse)
         found, examined = len(keys), sum([high - low for _, low, high in parts])
         page.examined += examined
         if examined > found and gaps is not None and not page.has_strays:
@@ -241,7 +250,7 @@ def merge_page(
             page.examined += 1  # a table has only moved the edge, to the key of its next large value
         room_bytes -= size
         if options.keys_only or examined > found:
-            dropped_bytes += _bytes_of(parts) - size
+            dropped_bytes += max(0, _bytes_of(parts) - size)
         is_long = page.examined >= ROWS_EXAMINED_MAX or dropped_bytes >= DROPPED_BYTES_MAX
         if len(page.keys) == limit or is_long or size > room_bytes:
             # Another round would probably not fit: most of it would be read again for the next page.
@@ -305,7 +314,7 @@ def _read_round(
     bytes_max: int,
     page: ScanPage,
     options: PageOptions,
-) -> tuple[list[Part], bytes | None, LargeValues | None]:
+) -> tuple[list[Part], bytes | None, LargeValues | None, list[UnreadValue]]:
     """Return the rows of the first part of [start, stop), oldest source first, and the end of this part; see `Span`.
 
     Some sources have also rows after the end. `rows`: how many are needed from all `tablets` together. The first
@@ -319,6 +328,7 @@ def _read_round(
     part_shards: list[ShardDocument | None] = []
     lacking: list[MissingPiece] = []
     large: LargeValues | None = None
+    unread: list[UnreadValue] = []
     for sources, shard in zip_longest(tablets, shards):
         for source in sources:
             try:
@@ -330,6 +340,9 @@ def _read_round(
                 if not miss.pieces or sum([piece.size for piece in lacking]) >= FETCHED_BYTES_MAX:
                     raise NotInMemory(lacking) from None
                 continue
+            for columns, low, high in found:
+                if type(columns) is CutColumns:
+                    unread += [value for row, value in columns.unread.items() if low <= row < high]
             if source.large_bytes_max:
                 large = large or LargeValues()
                 found = [large.limit(source, part) for part in found]
@@ -342,7 +355,8 @@ def _read_round(
     if lacking:
         raise NotInMemory(lacking)
     edge, last = (low_edge, start) if reverse else (high_edge, stop)
-    return _without_strays(parts, part_shards, page) if shards else parts, None if edge == last else edge, large
+    parts = _without_strays(parts, part_shards, page) if shards else parts
+    return parts, None if edge == last else edge, large, unread
 
 
 def _without_strays(parts: list[Part], shards: list[ShardDocument | None], page: ScanPage) -> list[Part]:

@@ -1,14 +1,14 @@
 """SSTables, the sorted and immutable files of a store. They have nothing to do with the tables of `shardkv.tables`.
 
     format                        the stored format; read it first
-    block, rows_body, partition, filter, meta
+    block, rows_body, large_rows, partition, filter, meta
                                   its parts
     raw, parsed_rows              memory and rows, as the kernels handle them
     writer, output, merger        write one table; write all tables of a job; merge their rows
     known_blocks                  lets a compaction copy large blocks instead of compressing them again
     reader, table_index, sketch, outline
                                   `SSTable`, an open file, and its index
-    scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones
+    scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones without a head
     scan_places, read_ahead       what scans keep between pages, and what they fetch next
     kept_cursors                  keeps the places of a page in its runs while it waits
     point_reads, fences, system_calls

@@ -16,6 +16,7 @@ cdef class Fences:
     cdef Py_ssize_t count, skipped
     cdef bytes common, memory
     cdef list last_keys
+    cdef dict large
 
     @cython.locals(low=Py_ssize_t, high=Py_ssize_t)
     cdef Py_ssize_t find(self, Text key) except -1

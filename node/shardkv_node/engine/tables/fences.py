@@ -33,7 +33,7 @@ class Fences:
     def __init__(self, partition: Partition) -> None:
         """Requires: it has checksums, as in format 2."""
         assert partition.checksums is not None
-        self.last_keys = partition.last_keys
+        self.last_keys, self.large = partition.last_keys, partition.large
         self.count = len(self.last_keys)
         self.skipped = _shared_bytes(raw.text_of(self.last_keys[0]), raw.text_of(self.last_keys[-1]))
         self.common = self.last_keys[0][: self.skipped]

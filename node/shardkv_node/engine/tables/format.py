@@ -6,12 +6,14 @@
 
 Raw bodies, msgpack:
     data-block       see rows_body.py
-    partition-block  [last_keys, offset, sizes, checksums, widths, filter]
+    partition-block  [last_keys, offset, sizes, checksums, widths, extra]
                      one entry per data block of the partition: its last key; u32 each: its size, the crc32c of its
                      codec and body, its width (rows_body.py). The first block is at `offset`, the others follow
-                     without gaps. filter = one of format 1; empty if the table has filter blocks
+                     without gaps. extra = the heads of its large rows (large_rows.py); in a table without filter
+                     blocks, a filter of format 1
     filter-block     the filter over the keys of one partition. Not msgpack, see filter.py
-    top-index        [last_keys, offsets, sizes, filter_sizes]            one entry per partition
+    top-index        [last_keys, offsets, sizes, filter_sizes, large_value_bytes, large_partitions]
+                     the first four have one entry per partition. The last has the numbers of those with large rows
     properties       [tablet, first_key, last_key, min_version, max_version, count, tombstones, expiring,
                       raw_bytes, stored_bytes]                            stored_bytes: size of all partitions
 
@@ -25,9 +27,9 @@ Worked example: tablet 5, one put of "k" -> "v" with version 7, no compression, 
     00 96 91 c4 01 6b 00 c4 04 14 00 00 00 c4 04 b6 21 75 6c               partition block at 20
     c4 04 06 00 00 00 c4 00 de 2b 10 fa
     00 02 16 07 5a 10                                                      filter block at 51
-    00 94 91 c4 01 6b 91 14 91 1f 91 06 8b c7 07 5d                        top index at 57
-    00 9a 05 c4 01 6b c4 01 6b 07 07 01 00 00 02 33 8b 88 38 77            properties at 73
-    39 00 00 00 00 00 00 00 10 00 00 00 14 00 00 00 88 48 c3 15            footer at 93
+    00 96 91 c4 01 6b 91 14 91 1f 91 06 cd 40 00 90 f9 20 c6 04            top index at 57
+    00 9a 05 c4 01 6b c4 01 6b 07 07 01 00 00 02 33 8f 88 38 77            properties at 77
+    39 00 00 00 00 00 00 00 14 00 00 00 14 00 00 00 e5 ca de 34            footer at 97
     02 00 00 00 73 6b 76 74 62 6c 0d 0a
 
 Index and filter are divided by partition, so that they share the size-limited cache with the data. Only the
@@ -38,6 +40,10 @@ rows of 400 bytes or more they are up to twice as large, so that scans do not op
 The checksum is in the partition block, so that this takes one read, one checksum and one search.
 
 Releases up to 0.6.0 wrote neither filter blocks nor `filter_sizes`. The blocks follow the last partition.
+
+Releases up to 0.11.0 wrote neither heads nor the last two fields of the top index, and let a large value share the
+block of the rows before it. They ignore both additions, which only repeat what the data blocks hold. They expect
+`extra` to be a multiple of 8 bytes, and take a body with five fields for a data block.
 
 Format 1 can still be read. Its data blocks hold `Columns`, are about 6 KB, and are listed as [last_keys, offsets,
 sizes, filter]. Compactions replace tables of format 1 with tables of format 2.
@@ -79,6 +85,9 @@ class TopIndex(msgspec.Struct, array_like=True, frozen=True, gc=False):
     sizes: list[int]
     filter_sizes: list[int] = []
     """Empty if the filters have format 1."""
+    large_value_bytes: int = 0
+    """Each row whose value has at least this size has a head. 0: the table is from before heads."""
+    large_partitions: list[int] = []
 
     def filter_offsets(self) -> list[int]:
         """Return where each filter block starts, and where the last one ends."""
@@ -92,7 +101,7 @@ class PartitionBody(msgspec.Struct, array_like=True, frozen=True, gc=False):
     sizes: bytes
     checksums: bytes
     widths: bytes
-    filter: bytes
+    extra: bytes
 
 
 class PartitionBody1(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -1,4 +1,5 @@
-"""The keys of data blocks with a large value, which scans have opened.
+"""The keys of large data blocks that scans have opened. Only for those without a head (large_rows.py): in the tables of
+releases up to 0.11.0, or with a high `block_bytes`.
 
 The index has only the last key of a block. So a page must open one block of every run to find its first row, and a
 block can hold a value of many megabytes. With these keys, a page passes such a block until it reaches one of them.

@@ -56,8 +56,8 @@ cdef class Merger:
     cdef int advance(self) except -1
     @cython.locals(run=MergeRun, best=MergeRun)
     cdef MergeRun lowest_run(self)
-    @cython.locals(count=Py_ssize_t, width=Py_ssize_t, is_plain=bint, is_long=bint)
-    cpdef block(self, Py_ssize_t block_bytes)
+    @cython.locals(count=Py_ssize_t, width=Py_ssize_t, is_plain=bint, is_large=bint, is_long=bint)
+    cpdef block(self, Py_ssize_t block_bytes, Py_ssize_t large_bytes=*)
     cdef int add_columns(self, u64 kind, u64 version, u64 expiry) except -1
     cdef bytes end_body(self, Py_ssize_t count, Text long_value)
     @cython.locals(count=u64, key=u64, shift=int)

@@ -98,7 +98,7 @@ def _in_block(blocks: Blocks, offset: int, size: int, checksum: int | None, key:
     return blocks.general.find(offset, size, checksum, key)
 
 
-def _in_partition(table: SSTable | ClippedTable, slot: Slot, key: bytes) -> bytes | None:
+def _in_partition(table: SSTable | ClippedTable, slot: Slot, key: bytes, needs_value: bool) -> Any:
     """Requires: the key is at or below the last key of this partition, and above that of the previous one."""
     blocks = table.blocks
     clip = blocks.clip
@@ -118,11 +118,16 @@ def _in_partition(table: SSTable | ClippedTable, slot: Slot, key: bytes) -> byte
             return blocks.general.find(offset, size, None, key)
         packed = index.fences = fences.Fences(index)
     block = packed.find(raw.text_of(key))
+    if packed.large and block in packed.large:
+        if packed.last_keys[block] != key:
+            return None
+        if not needs_value:
+            return packed.large[block]
     return _in_block(blocks, packed.offset(block), packed.size(block), packed.checksum(block), key)
 
 
-def find(tables: TableLookup, key: bytes, counts: array[int]) -> bytes | None:
-    """See `TableLookup.find`, and filter.py."""
+def find(tables: TableLookup, key: bytes, counts: array[int], needs_value: bool) -> Any:
+    """See `TableLookup.find`, and filter.py. Without `needs_value`, return a `LargeRow` instead of reading it."""
     number = fences.bisect(tables.ends, raw.text_of(key), 1)
     parts = tables.segments[number]
     if parts is None:
@@ -140,7 +145,7 @@ def find(tables: TableLookup, key: bytes, counts: array[int]) -> bytes | None:
         if word & mask != mask:
             rejections += 1
             continue
-        cell = _in_partition(table, slot, key)
+        cell = _in_partition(table, slot, key, needs_value)
         if cell is not None:
             raw.add_count(counts, ROWS_DECODED, 1)
             break

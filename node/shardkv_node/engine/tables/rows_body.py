@@ -64,9 +64,9 @@ class EncodedRows:
         """Return the size of the keys and values of the first `rows` rows."""
         return sum(self._key_sizes[:rows]) + sum(self._value_sizes[:rows])
 
-    def full_blocks(self, block_bytes: int) -> list[int]:
+    def full_blocks(self, block_bytes: int, large_bytes: int = sys.maxsize) -> list[int]:
         """Return where to cut the rows into blocks of at least this size and BLOCK_ROWS rows: the end of each. The rest
-        does not fill one."""
+        does not fill one. A value of `large_bytes` or more gets a block to itself."""
         ends = self._ends
         if self._width:
             rows = -(-block_bytes // self._width)
@@ -74,6 +74,7 @@ class EncodedRows:
                 rows = max(rows, min(LARGE_BLOCKS * block_bytes // self._width, BLOCK_ROWS))
             return list(range(rows, len(ends) + 1, rows))
         cuts, low, taken = [], 0, 0
+        has_large = max(self._value_sizes) >= large_bytes
         while ends[-1] - taken >= block_bytes:
             high = bisect_left(ends, taken + block_bytes, low) + 1
             if high - low < BLOCK_ROWS:
@@ -81,6 +82,8 @@ class EncodedRows:
                 if fitting == len(ends) < low + BLOCK_ROWS:
                     break  # the next rows may fit too
                 high = max(high, min(fitting, low + BLOCK_ROWS))
+            if has_large and high - low > 1 and self._value_sizes[high - 1] >= large_bytes:
+                high -= 1  # it fills a block, so it can only be the last row
             cuts.append(high)
             low, taken = high, ends[high - 1]
         return cuts

@@ -74,7 +74,7 @@ class ScanBlocks:
         self.ahead = ahead
         self.counts = files.counts
         self.has_large = False
-        """Whether a scan has met a large block here. If not, `skip_large` skips nothing."""
+        """Whether a scan has met a large block without a head here. If not, `skip_large` skips nothing."""
 
     @property
     def open_bytes_max(self) -> int:
@@ -113,6 +113,24 @@ class ScanBlocks:
         if not has_room and (is_admitted or not is_short or course.continues):
             cache.places.keep(key, body, body_charge(len(body)))
         return body
+
+    def large_value(self, partition: Partition, block: int, course: Course) -> bytes:
+        """Return the value of a large row. Raises `Corruption`, `NotInMemory`."""
+        cache, offset = self.cache, partition.offsets[block]
+        key, end = self.body_base + offset, offset + partition.sizes[block]
+        body: bytes | None = None if cache is None else cache.get(key)
+        if body is None:
+            try:
+                body = self._open(partition, block, offset)
+            except NotInMemory as miss:
+                miss.pieces = [self.ahead.piece(partition, offset, end, course)]
+                raise
+            if course.window_bytes:
+                self.ahead.passed(partition, offset, end, course)
+            fits, is_short = len(body) <= CACHED_BODY_BYTES_MAX, not course.window_bytes
+            if fits and cache is not None and (cache.has_room() or cache.admits(key, again=is_short)):
+                cache.put(key, body, body_charge(len(body)))
+        return self.decode([body], offset).values[-1]
 
     def absent_piece(self, offset: int, size: int) -> FilePiece | None:
         """Return a block's piece if `body` would surely miss it. That is faster than its exception.

@@ -20,6 +20,7 @@ from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import OVERHEAD_BYTES, open_block
 from shardkv_node.engine.tables.format import FOOTER_BYTES, Footer, Properties, TopIndex, decode_footer
+from shardkv_node.engine.tables.large_rows import LargeRow
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.partition import Partition, decode_partition
 from shardkv_node.engine.tables.rows_body import START, START_1, decode_rows
@@ -61,6 +62,9 @@ class TableWalk:
         self.damages: list[Damage] = []
         """Damage at the end of the file: footer, index, properties."""
         self._last_key: bytes | None = None
+        self._large_partitions: set[int] = set()
+        """By their offsets."""
+        self._large_value_bytes = 0
         self._file: ReadableFile = SalvageFile(vfs, path)
         try:
             self.size = self._file.size()
@@ -117,7 +121,10 @@ class TableWalk:
             index = _decode_index(self._body(footer.index_offset, footer.index_size))
             if not len(index.offsets) == len(index.sizes) == len(index.last_keys):
                 raise ValueError("its columns differ in length")
-            self.index = index
+            if not all(0 <= number < len(index.offsets) for number in index.large_partitions):
+                raise ValueError("it names a partition that does not exist")
+            self.index, self._large_value_bytes = index, index.large_value_bytes
+            self._large_partitions = {index.offsets[number] for number in index.large_partitions}
         except (Corruption, *_MALFORMED) as error:
             self.damages.append(self._damage(error, footer.index_offset, footer.index_size, "the index"))
         try:
@@ -135,7 +142,7 @@ class TableWalk:
 
     def _partition(self, offset: int, size: int) -> Partition | Damage:
         try:
-            body = decode_partition(self._body(offset, size))
+            body = decode_partition(self._body(offset, size), has_large=offset in self._large_partitions)
         except (Corruption, *_MALFORMED) as error:
             return self._damage(error, offset, size, "a partition block")
         return body
@@ -148,9 +155,17 @@ class TableWalk:
             yield from self._scanned_blocks(base, offset)
             return
         after = self._last_key
-        for at, length, last_key in zip(partition.offsets, partition.sizes, partition.last_keys, strict=True):
+        entries = zip(partition.offsets, partition.sizes, partition.last_keys, strict=True)
+        for block, (at, length, last_key) in enumerate(entries):
             try:
-                yield self._data_block(at, length, self._body(at, length))
+                body, head = self._body(at, length), partition.large.get(block)
+                has_wrong_head = head is not None and head != LargeRow.of_body(body, self._large_value_bytes)
+                walked = self._data_block(at, length, body)
+                del body  # it can be huge
+                if has_wrong_head:
+                    yield Damage(self.path, offset, size, f"a partition block has a wrong head of {text_of(last_key)}")
+                yield walked
+                del walked
             except (Corruption, *_MALFORMED) as error:
                 since = "the first key" if after is None else f"after {text_of(after)}"
                 yield self._damage(error, at, length, "a data block", f"rows from {since} up to {text_of(last_key)}")

@@ -10,7 +10,7 @@ cdef class ScanCursor:
     cdef Text key, value
     cdef bytes held, start, stop
     cdef bint is_open, reverse, is_hashed
-    cdef Py_ssize_t age
+    cdef Py_ssize_t age, unread_bytes
     cdef object shard
     cdef u64 first_token, last_token, kind, version, expiry
 
@@ -37,7 +37,7 @@ cdef class TablesCursor(ScanCursor):
     cdef list tables, lows, highs, partition_ends, block_ends
     cdef Py_ssize_t table, number, block, row, next_block
     cdef bytes found_edge, body
-    cdef dict passed
+    cdef dict passed, large
     cdef ParsedRows rows
 
     cdef bint seek(self, bytes edge) except -1

@@ -44,6 +44,8 @@ class ScanCursor:
     expiry: int
     value: raw.Text
     """`read` sets these four, which are valid until the cursor moves."""
+    unread_bytes: int
+    """While it is open at a large row: the size of its value, of which `value` has only the start. Otherwise 0."""
 
     def enter(self, start: bytes, stop: bytes | None, reverse: bool, age: int, shard: Any) -> None:
         """Become part of a merge. `age`: lower is older. `shard`: its document, or None without stray keys."""
@@ -79,7 +81,7 @@ class MemoryCursor(ScanCursor):
     """In one sorted run of the keys of a memtable. It is always open."""
 
     def __init__(self, keys: list[bytes], get: Callable[[bytes], bytes | None]) -> None:
-        self.keys, self.get = keys, get
+        self.keys, self.get, self.unread_bytes = keys, get, 0
 
     def seek(self, edge: bytes | None) -> bool:
         self.row = (len(self.keys) if edge is None else fences.bisect(self.keys, raw.text_of(edge), 0)) - self.reverse
@@ -128,6 +130,9 @@ class TablesCursor(ScanCursor):
         """That of partition `number` there: a `Partition` or a `Sketch`."""
         self.block_ends: list[bytes] | None = None
         """None with a sketch."""
+        self.large: dict[int, Any] | None = None
+        """The heads in that partition, if it has any."""
+        self.unread_bytes = 0
         self.offset: int | None = None
         """That of `block`."""
         self.found_edge: bytes | None = None
@@ -202,13 +207,15 @@ class TablesCursor(ScanCursor):
             index = slot.index
             if index is not None:
                 self.block_ends = index.last_keys
-            elif not self.blocks.has_large and (index := slot.sketch) is not None:
+            elif self.blocks.has_large or slot.has_large:  # a sketch has neither whole keys nor heads
+                index = table.index.partition(number)
+                self.block_ends = index.last_keys
+            elif (index := slot.sketch) is not None:
                 self.block_ends = None
-            else:  # `skip_large` needs whole keys
-                has_large = self.blocks.has_large
-                index = table.index.partition(number) if has_large else table.index.for_scan(number, is_short=is_short)
+            else:
+                index = table.index.for_scan(number, is_short=is_short)
                 self.block_ends = getattr(index, "last_keys", None)
-            self.index = index
+            self.index, self.large = index, index.large if slot.has_large else None
 
     def sketched_block(self, key: raw.Text) -> int:
         """Return the first block that may have the key; in reverse, the last one."""
@@ -225,13 +232,16 @@ class TablesCursor(ScanCursor):
     def absent_piece(self, is_short: bool) -> FilePiece | None:
         """As `ScanBlocks.absent_piece`, for the block at its edge."""
         self.find_block(is_short)
-        if self.body is not None or self.blocks.has_large:
+        if self.body is not None or self.blocks.has_large or (self.large is not None and self.block in self.large):
             return None
         piece: FilePiece | None = self.blocks.absent_piece(self.offset, self.index.sizes[self.block])
         return piece
 
     def load(self, course: Course, is_short: bool) -> None:
+        large = None if self.large is None else self.large.get(self.block)
         body = None if self.passed is None else self.passed.get((self.blocks, self.offset))
+        if body is None and large is not None:
+            body = large.body(self.index.last_keys[self.block])
         if body is None and (cache := self.blocks.cache) is not None:
             key = self.blocks.body_base + self.offset
             if (cached := cache.blocks.get(key)) is not None:
@@ -252,6 +262,7 @@ class TablesCursor(ScanCursor):
         except ValueError as error:
             raise self.blocks.malformed(self.offset, error) from error
         self.body, self.body_blocks, self.body_offset = body, self.blocks, self.offset
+        self.unread_bytes = 0 if large is None else large.value_bytes
         raw.add_count(self.blocks.counts, ROWS_DECODED, self.rows.count)
 
     def charge(self) -> int:

@@ -23,8 +23,13 @@ if TYPE_CHECKING:
 
 def get(tablet: Tablet, key: bytes) -> bytes | None:
     """Return the value, or None if the key does not exist. Any thread may call it."""
-    value: bytes | None = _look_up(tablet, key, may_share=False)
+    value: bytes | None = _look_up(tablet, key, may_share=False, needs_value=True)
     return value
+
+
+def exists(tablet: Tablet, key: bytes) -> bool:
+    """Return whether the key exists, without reading a large value. Any thread may call it."""
+    return _look_up(tablet, key, may_share=False, needs_value=False) is not None
 
 
 def get_rows(tablets: Mapping[int, Tablet], numbers: Sequence[int], keys: Sequence[bytes], size: int) -> list[Any]:
@@ -33,7 +38,7 @@ def get_rows(tablets: Mapping[int, Tablet], numbers: Sequence[int], keys: Sequen
         raise ValueError("each key needs a tablet")
     found: list[Any] = []
     for row in range(len(keys)):
-        value = _look_up(tablets[numbers[row]], keys[row], may_share=True)
+        value = _look_up(tablets[numbers[row]], keys[row], may_share=True, needs_value=True)
         if value is not None:
             size -= len(value)
         if size < 0 and found:
@@ -42,7 +47,7 @@ def get_rows(tablets: Mapping[int, Tablet], numbers: Sequence[int], keys: Sequen
     return found
 
 
-def _look_up(tablet: Tablet, key: bytes, may_share: bool) -> Any:
+def _look_up(tablet: Tablet, key: bytes, may_share: bool, needs_value: bool) -> Any:
     while True:
         view = tablet.view
         active, frozen, cached, counts = view.in_memory
@@ -51,7 +56,7 @@ def _look_up(tablet: Tablet, key: bytes, may_share: bool) -> Any:
             cell = view.frozen_cell(key)
         if cell is None:
             try:
-                cell = _cached_or_found(tablet, view, cached, counts, key)
+                cell = _cached_or_found(tablet, view, cached, counts, key, needs_value)
             except ShardKVError:
                 if view is tablet.view:
                     raise
@@ -59,6 +64,10 @@ def _look_up(tablet: Tablet, key: bytes, may_share: bool) -> Any:
                 if view is tablet.view:
                     return None
                 continue
+        if not needs_value and type(cell) is not bytes:
+            cell = cell.cell()  # type: ignore[union-attr]
+        elif not needs_value and len(cell) > LARGE_VALUE_BYTES:
+            cell = cell[:EXPIRING_HEADER_BYTES]
         value = _value_of(cell, tablet, None, may_share)
         # A row that has expired by now may have been replaced in time, since it was read.
         if (value is not None or active.get(key) == newest) and view is tablet.view:
@@ -73,27 +82,33 @@ def values_of(
     for row in range(len(keys)):
         cell = cells[row]
         if cell is None:
-            cell = _cached_or_found(tablet, view, cached, counts, keys[row])
+            cell = _cached_or_found(tablet, view, cached, counts, keys[row], needs_value=True)
         values.append(None if cell is None else _value_of(cell, tablet, clock, may_share=False))
     return values
 
 
 def stored(tablet: Tablet, view: ReadView, key: bytes) -> bytes | None:
     """Return the cell of a key in the tables of a view, or None. Requires: none of its frozen memtables has the key."""
-    return _cached_or_found(tablet, view, view.cached, view.counts, key)
+    cell: bytes | None = _cached_or_found(tablet, view, view.cached, view.counts, key, needs_value=True)
+    return cell
+
+
+def stored_head(tablet: Tablet, view: ReadView, key: bytes) -> Any:
+    """As `stored`, but return a `LargeRow` instead of reading its block."""
+    return _cached_or_found(tablet, view, view.cached, view.counts, key, needs_value=False)
 
 
 def _cached_or_found(
-    tablet: Tablet, view: Any, cached: dict[bytes, bytes], counts: array[int], key: bytes
-) -> bytes | None:
+    tablet: Tablet, view: Any, cached: dict[bytes, bytes], counts: array[int], key: bytes, needs_value: bool
+) -> Any:
     cell = cached.get(key)
     if cell is not None:
         raw.add_count(counts, ROW_HITS, 1)
         return cell
     if type(key) is not bytes:
         key = bytes(memoryview(key))
-    cell = point_reads.find(view.tables, key, counts)
-    if cell is not None:
+    cell = point_reads.find(view.tables, key, counts, needs_value)
+    if type(cell) is bytes:
         raw.add_count(counts, ROW_MISSES, 1)
         rows = tablet.rows
         if rows is not None and _is_worth_caching(rows.shared, key, len(key) + len(cell)):

@@ -22,7 +22,7 @@ EMPTY_SHARDS_MAX = 16
 REPEATED_BYTES_MAX = 128 * 1024
 """`PageMerge`'s `ROUNDS_REPEATED_MAX`, in examined bytes. A short scan also fetches up to this much ahead."""
 LARGE_ROW_BYTES = 8 * 1024
-"""Above this mean size, many blocks may be large ones, for each of which `merge_page` takes two rounds."""
+"""Above this mean size, many blocks may be large ones, for each of which `merge_page` can take two rounds."""
 
 
 class MergeRules(msgspec.Struct, gc=False):

@@ -7,6 +7,7 @@ from shardkv_node.engine.tablets.cursors cimport ScanCursor, TablesCursor
 
 cdef u64 PUT, PUT_EXPIRING
 cdef char _TAG_START
+cdef Py_ssize_t UNREAD_ROW_BYTES
 cdef object xxh3_64_intdigest
 
 cdef bint _is_before(ScanCursor one, ScanCursor two) noexcept
@@ -21,7 +22,7 @@ cdef class PageMerge:
     cdef object page, rules, now_ms, gaps, course, keeper
     cdef list heap, keys, values, expiries, versions
     cdef bytes start, stop, frontier, passed
-    cdef bint reverse, is_short, has_strays, has_time
+    cdef bint reverse, is_short, has_strays, has_time, needs_values
     cdef Py_ssize_t tablets, limit, room_bytes, examined, examined_max, examined_bytes, dropped_bytes, dropped_max
     cdef Py_ssize_t dead_keys, dead_rows
     cdef u64 time_ms
@@ -37,6 +38,9 @@ cdef class PageMerge:
     cdef bint is_spent(self) except -1
     cdef bint can_end_at(self, ScanCursor cursor) except -1
     cdef bint open(self, TablesCursor cursor) except -1
+    cdef bytes large_value(self, TablesCursor cursor)
+    cdef bint ends_at_miss(self, TablesCursor cursor, miss) except -1
+    cdef large_piece(self, TablesCursor cursor)
     @cython.locals(cursor=ScanCursor, closed=TablesCursor, room_bytes=Py_ssize_t, row_bytes=Py_ssize_t)
     cdef list missing_pieces(self, TablesCursor first, list pieces)
     cdef list with_next_rows(self, TablesCursor cursor, list pieces)
@@ -44,7 +48,7 @@ cdef class PageMerge:
     cdef int keep(self, keeper, list every_cursor, bint is_repeated) except -1
     @cython.locals(key=bytes, size=Py_ssize_t, kept=Py_ssize_t, is_dead=bint)
     cdef bint take(self, ScanCursor cursor) except -1
-    cdef int append(self, bytes key, ScanCursor cursor) except -1
+    cdef int append(self, bytes key, ScanCursor cursor, bytes large_value) except -1
     cdef int drop_hidden(self, ScanCursor cursor) except -1
     cdef void count(self, Py_ssize_t size, Py_ssize_t dropped) noexcept
     cdef u64 now(self) except? 0

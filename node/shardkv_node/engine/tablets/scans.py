@@ -1,7 +1,7 @@
 """Fills a page of a scan row by row, from a heap of cursors (cursors.py). A kernel.
 
-Only the rows of the page are copied. It returns the same rows as `merge_page`, which reads in batches, but may divide a
-scan into different pages.
+Only the rows of the page are copied, and only their large values are read. It returns the same rows as `merge_page`,
+which reads in batches, but may divide a scan into different pages.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,7 +13,14 @@ from shardkv.base.kernels import use_compiled
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
-from shardkv_node.engine.rows.source import CursorKeeper, NotInMemory, PageOptions, RangeSource, ScanPage
+from shardkv_node.engine.rows.source import (
+    UNREAD_ROW_BYTES,
+    CursorKeeper,
+    NotInMemory,
+    PageOptions,
+    RangeSource,
+    ScanPage,
+)
 from shardkv_node.engine.tables import raw
 from shardkv_node.engine.tablets import cursors
 
@@ -54,6 +61,8 @@ def _is_stray(cursor: cursors.ScanCursor, key: bytes) -> bool:
 
 
 def _row_bytes(cursor: cursors.ScanCursor) -> int:
+    if cursor.unread_bytes:
+        return raw.size_of(cursor.key) + UNREAD_ROW_BYTES
     return raw.size_of(cursor.key) + (raw.size_of(cursor.value) if cursor.read() else 0)
 
 
@@ -77,6 +86,7 @@ class PageMerge:
         self.room_bytes, self.course, self.is_short = options.bytes_max, rules.course, not rules.course.window_bytes
         self.keys, self.values = page.keys, None if options.keys_only else page.values
         self.expiries, self.versions = page.expiries, page.versions
+        self.needs_values = not (options.keys_only or options.cuts_values)
         self.heap: list[Any] = []
         self.frontier: bytes | None = None
         self.passed: Any = None
@@ -161,13 +171,29 @@ class PageMerge:
         try:
             has_more = cursor.open(self.course, self.is_short)
         except NotInMemory as miss:
-            if self.examined_bytes >= self.rules.repeated_bytes_max and self.can_end_at(cursor):
+            if self.ends_at_miss(cursor, miss):
                 return False
-            if miss.pieces:
-                miss.pieces = self.missing_pieces(cursor, miss.pieces)
             raise
         self.moved(has_more)
         return True
+
+    def large_value(self, cursor: cursors.TablesCursor) -> bytes | None:
+        """Read the value of the first cursor. Returns None if the page ends there, because it needs the disk."""
+        try:
+            value: bytes = cursor.blocks.large_value(cursor.index, cursor.block, self.course)
+        except NotInMemory as miss:
+            if self.ends_at_miss(cursor, miss):
+                return None
+            raise
+        return value
+
+    def ends_at_miss(self, cursor: cursors.TablesCursor, miss: NotInMemory) -> bool:
+        """Return whether the page has come too far to be repeated. If not, add all else that it lacks to the error."""
+        if self.examined_bytes >= self.rules.repeated_bytes_max and self.can_end_at(cursor):
+            return True
+        if miss.pieces:
+            miss.pieces = self.missing_pieces(cursor, miss.pieces)
+        return False
 
     def missing_pieces(self, first: cursors.TablesCursor, pieces: list[Any]) -> list[Any]:
         """Return what the rest of the page lacks, so that the disk can read it all at once.
@@ -183,7 +209,9 @@ class PageMerge:
             cursor = self.heap[0]
             if cursor.is_open:
                 rows -= 1
-                row_bytes -= _row_bytes(cursor)
+                row_bytes -= cursor.unread_bytes if self.needs_values and cursor.unread_bytes else _row_bytes(cursor)
+                if self.needs_values and cursor.unread_bytes and row_bytes > 0:
+                    found.append(self.large_piece(self.heap[0]))
                 self.moved(cursor.advance())
                 continue
             closed = self.heap[0]
@@ -203,6 +231,9 @@ class PageMerge:
             is_cold = True
             self.moved(has_more=False)
         return found
+
+    def large_piece(self, cursor: cursors.TablesCursor) -> Any:
+        return cursor.blocks.piece(cursor.index, cursor.block, cursor.offset, self.course, 0, 0)
 
     def with_next_rows(self, cursor: cursors.TablesCursor, pieces: list[Any]) -> list[Any]:
         """Extend the piece that a cursor lacks by the rows that it will probably need next."""
@@ -239,15 +270,22 @@ class PageMerge:
             self.moved(cursor.advance())
             return True
         size, kept, is_dead = len(key) + raw.size_of(cursor.value), 0, False
+        if cursor.unread_bytes:
+            size = len(key) + UNREAD_ROW_BYTES
         if cursor.shard is not None and _is_stray(cursor, key):
             self.has_strays = True
         elif cursor.kind not in (PUT, PUT_EXPIRING) or (cursor.expiry and cursor.expiry <= self.now()):
             self.passed, is_dead = key, True
+        elif cursor.unread_bytes and self.needs_values:
+            size = kept = len(key) + cursor.unread_bytes
+            if (kept > self.room_bytes and self.keys) or (value := self.large_value(self.heap[0])) is None:
+                return False
+            self.append(key, cursor, value)
         else:
-            kept = len(key) if self.values is None else size
+            kept = len(key) if self.values is None else len(key) + raw.size_of(cursor.value)
             if kept > self.room_bytes and self.keys:
                 return False
-            self.append(key, cursor)
+            self.append(key, cursor, None)
         self.room_bytes -= kept
         self.count(size, size - kept)
         self.moved(cursor.advance())
@@ -255,12 +293,14 @@ class PageMerge:
             self.pass_dead(key)
         return True
 
-    def append(self, key: bytes, cursor: cursors.ScanCursor) -> None:
+    def append(self, key: bytes, cursor: cursors.ScanCursor, large_value: bytes | None) -> None:
         self.note_dead(key)
         self.passed = key
         self.keys.append(key)
         if self.values is not None:
-            self.values.append(raw.bytes_of(cursor.value))
+            self.values.append(raw.bytes_of(cursor.value) if large_value is None else large_value)
+        if cursor.unread_bytes and self.page.cut_sizes is not None:
+            self.page.cut_sizes[key] = cursor.unread_bytes
         if self.expiries is not None:
             self.expiries.append(cursor.expiry)
         if self.versions is not None:

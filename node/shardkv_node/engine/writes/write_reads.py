@@ -13,19 +13,23 @@ from shardkv_node.engine.writes.write_request import FoundByScan
 
 
 class WriteReads:
-    """Reads one tablet for one write, and lowers the tablet's entry in `limits` to each expiry that it finds."""
+    """Reads one tablet for one write, and lowers the tablet's entry in `limits` to each expiry that it finds.
 
-    __slots__ = ("_limits", "_rows", "_tablet")
+    Without `needs_values`, a large value may be cut to its start.
+    """
 
-    def __init__(self, tablet: Tablet, limits: dict[int, int]) -> None:
+    __slots__ = ("_limits", "_needs_values", "_rows", "_tablet")
+
+    def __init__(self, tablet: Tablet, limits: dict[int, int], *, needs_values: bool) -> None:
+        self._needs_values = needs_values
         self._tablet = tablet
         self._limits = limits
         self._rows: dict[bytes, tuple[bytes, int, int] | None] = {}
 
     def get_row(self, key: bytes) -> tuple[bytes, int, int] | None:
-        """Return what `Tablet.get_row` does."""
+        """Return what `Tablet.get_row` or `get_head` does."""
         if key not in self._rows:
-            self._rows[key] = row = self._tablet.get_row(key)
+            self._rows[key] = row = self._tablet.get_row(key) if self._needs_values else self._tablet.get_head(key)
             if row is not None and row[2]:
                 number = self._tablet.number
                 self._limits[number] = min(row[2], self._limits.get(number, row[2]))
@@ -33,9 +37,6 @@ class WriteReads:
 
     def version_of(self, key: bytes) -> int:
         """Return the version of the key, or 0 if it does not exist."""
-        noted = self._tablet.noted(key)
-        if noted is not None and noted.expiry_ms == NO_EXPIRY:
-            return noted.version
         row = self.get_row(key)
         return 0 if row is None else row[1]
 
@@ -43,9 +44,9 @@ class WriteReads:
         """Return whether the key exists. This sets no limit: the answer does not change what is written."""
         if key in self._rows:
             return self._rows[key] is not None
-        if (noted := self._tablet.noted(key)) is not None:
-            return not noted.has_expired(self._tablet.clock)
-        return self._tablet.get(key) is not None
+        if self._tablet.is_noted(key):
+            return self._tablet.get_head(key) is not None
+        return self._tablet.exists(key)
 
     def exist_after_scan(self, keys: list[bytes], found: FoundByScan) -> list[bool]:
         """Return `exists` of each key. Looks up only those that may have changed since the scan."""

@@ -2,7 +2,8 @@
 
     python -m tests.node.engine.golden.make DIRECTORY
 
-`v1` has tables of format 1, `v2` of format 2, and `v2-filters2` also filters of format 2.
+`v1` has tables of format 1, `v2` of format 2, `v2-filters2` also filters of format 2, and `v2-heads` also the
+head of a large row.
 Each was made once, by the code of its time, and is not made again when the code changes:
 that every later release reads it is the point. A new format gets a new directory.
 """
@@ -45,6 +46,7 @@ def make(directory: Path) -> None:
     first, second, dropped = (store.tablets.create(label) for label in (b"default", b"7", b"gone"))
     for tablet in (first, second, dropped):
         fill(store, tablet, 40)
+    commit(store, first, [(b"key060:large", b"large value " * 1400)])
     store.freezer.flush()
     store.request_compaction()  # level 1, zstd
     store.close()

@@ -1,6 +1,6 @@
 """Stores of every released format open and give the rows they held; those of a later format are refused.
 
-`make.py` says what is in them: the same rows in all.
+`make.py` says what is in them.
 """
 
 import json
@@ -28,7 +28,7 @@ from tests.node.engine.store_driver import STORE, commit, open_store, scan
 from tests.node.engine.tools.stores import image, open_at
 
 HERE = Path(__file__).parent
-FORMATS = ("1", "2", "2-filters2")
+FORMATS = ("1", "2", "2-filters2", "2-heads")
 """The directories, without their `v`."""
 
 
@@ -72,6 +72,8 @@ def check(golden: Golden, path: Path | None = None) -> None:
             page = store.scan_page([tablet], b"", None, reverse=True)
             assert dict(zip(page.keys, page.values, strict=True)) == plain
             assert {key: store.get_versioned(tablet, key) for key in rows} == rows
+            sizes = {key: len(value) for key, value in plain.items()}
+            assert {key: store.value_bytes(tablet, key) for key in rows} == sizes
             absent = [key for number in range(120) if (key := b"key%03d" % number) not in rows]
             assert absent and store.get_many(tablet, absent) == [None] * len(absent)
     finally:
@@ -143,6 +145,14 @@ def test_a_crash_at_any_moment_of_an_upgrade_loses_nothing(tmp_path: Path) -> No
             assert {key: store.get_versioned(tablet, key) for key in rows} == rows
             assert list(scan(store, tablet)) == sorted(rows)
         store.close()
+
+
+def test_the_head_of_a_large_row_is_read(tmp_path: Path) -> None:
+    golden, key = copy_of("2-heads", tmp_path / "store"), b"key060:large"
+    store, tablet = open_at(golden.path), min(golden.rows)
+    value, version = golden.rows[tablet][key]
+    assert store.tablets.find(tablet).get_sized_head(key) == ((value[:40], version, 0), len(value))
+    store.close()
 
 
 def test_the_embedded_engine_opens_it(golden: Golden) -> None:

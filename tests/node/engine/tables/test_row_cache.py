@@ -325,7 +325,7 @@ def test_flushed_rows_are_cached_only_while_no_write_follows(monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("kind", ["put", "expiring", "deleted"])
-@pytest.mark.parametrize("way", ["get", "get_row", "touch", "note", "version_of"])
+@pytest.mark.parametrize("way", ["get", "get_row", "touch", "note", "version_of", "exists", "get_head"])
 @pytest.mark.parametrize("in_snapshot", [False, True])
 def test_every_way_to_read_every_kind_of_row_reads_its_block_once(kind: str, way: str, in_snapshot: bool) -> None:
     with open_engine(CrashVfs()) as engine:
