@@ -23,6 +23,10 @@ class Backend(Protocol):
         """Return the row of each key. Unless `confirmed`, the rows of several keys may be outdated until `verify`."""
         ...
 
+    def read_small(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
+        """As `read`, but a large value may be returned as an empty one."""
+        ...
+
     def page(self, scan: ScanRequest) -> TransactionSteps[Page]:
         """Return the first page of a scan."""
         ...

@@ -56,9 +56,9 @@ class BufferView:
         self.repeats = repeats
         self.writes: Mapping[bytes, BufferedWrite] = attempt.footprint.writes
 
-    def get_many(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
+    def get_many(self, keys: list[bytes], *, needs_values: bool = True) -> TransactionSteps[list[StoredRow]]:
         """Return the row of each key, with the writes of this view applied."""
-        return self._attempt.get_many(keys, self.writes)
+        return self._attempt.get_many(keys, self.writes, needs_values=needs_values)
 
     def write(self, changes: Mapping[bytes, BufferedWrite]) -> None:
         """Buffer a change of each key."""
@@ -124,8 +124,8 @@ class GuardedView(BufferView):
         """What the buffer had for each key that the call has used."""
         self._write_count = attempt.write_count
 
-    def get_many(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
-        rows = yield from super().get_many(keys)
+    def get_many(self, keys: list[bytes], *, needs_values: bool = True) -> TransactionSteps[list[StoredRow]]:
+        rows = yield from super().get_many(keys, needs_values=needs_values)
         self._require_unchanged()
         self._note(keys)
         return rows
@@ -157,12 +157,12 @@ class StagedView(BufferView):
         self._view = view
         self._staged: dict[bytes, BufferedWrite] = {}
 
-    def get_many(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
+    def get_many(self, keys: list[bytes], *, needs_values: bool = True) -> TransactionSteps[list[StoredRow]]:
         staged = self._staged
         if staged.keys().isdisjoint(keys):
-            return (yield from self._view.get_many(keys))
+            return (yield from self._view.get_many(keys, needs_values=needs_values))
         needed = [key for key in keys if key not in staged or staged[key].needs_row]
-        rows = dict(zip(needed, (yield from self._view.get_many(needed)), strict=True))
+        rows = dict(zip(needed, (yield from self._view.get_many(needed, needs_values=needs_values)), strict=True))
         return [applied(key, rows.get(key, ABSENT), staged[key]) if key in staged else rows[key] for key in keys]
 
     def write(self, changes: Mapping[bytes, BufferedWrite]) -> None:
