@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 
 from shardkv.transport.open_request import OpenRequest
-from shardkv.wire.checks import DELETE, EXPIRE, POP, PUT
+from shardkv.wire.checks import CHECK, DELETE, EXPIRE, POP, PUT
 from shardkv.wire.frames import WANT_EXISTED, Write
 from shardkv_node.disk_reads import DiskReads, Lookup
 from shardkv_node.engine.rows.columns import expand_kinds
@@ -22,7 +22,8 @@ from shardkv_node.ownership import Ownership
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.write_frames import is_shared
 
-_PLAIN = bytes((PUT, DELETE))
+_PLAIN = bytes((PUT, DELETE, CHECK))
+"""Such a row reads its key only if it has a condition."""
 
 
 class ColdWrites:
@@ -69,17 +70,18 @@ class ColdWrites:
                     if frame.again:  # the retry of a pop gets its value from a second row
                         yield records.touch, session + POPPED_SUFFIX
         is_plain = kinds in (PUT, DELETE) or (isinstance(kinds, bytes) and not kinds.strip(_PLAIN))
-        reads_rows = not is_plain or frame.expected is not None or bool(frame.want & WANT_EXISTED)
+        reads_rows = not is_plain or bool(frame.want & WANT_EXISTED)
         ends_timers = kinds != PUT and bool(self._watched)  # a delete looks up the timer of a watched key
         sized = self._committer.sized
-        if reads_rows or ends_timers or (sized and not sized.isdisjoint(map(served.get, {*routes}))):
-            for route, key, kind in zip(routes, frame.keys, expand_kinds(kinds, len(frame.keys)), strict=True):
+        if reads_rows or frame.expected or ends_timers or (sized and not sized.isdisjoint(map(served.get, {*routes}))):
+            each_kind, versions = expand_kinds(kinds, len(frame.keys)), frame.expected or repeat(None)
+            for route, key, kind, version in zip(routes, frame.keys, each_kind, versions, strict=False):
                 if route not in served:
                     continue
                 tablet = tablets[served[route]]
                 if kind in (EXPIRE, POP):  # they log or return the value
                     yield tablet.touch, key
-                elif reads_rows or tablet.number in sized:
+                elif reads_rows or version is not None or tablet.number in sized:
                     yield tablet.note if takes_notes else tablet.touch_head, key
                 if ends_timers and tablet.number in self._watched and tablet.records is not None:
                     yield tablet.records.touch, TIMERS + key
