@@ -1,11 +1,11 @@
 """`TargetReader`: reads the rows that the values of a finished page name, so that a client needs no second request.
 
-Invariant: it never waits. It returns a row only if a READ that arrived now would return it at once, from a shard that
-the page covers. So the gate's check of the page covers its targets too. The client reads whatever is left out.
+Invariant: it never waits. It returns a row only if a READ that arrived now would return it at once, from any shard
+that the node serves. The gate confirms those shards together with the page's. The client reads whatever is left out.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from itertools import compress, repeat, starmap
+from collections.abc import Callable, Mapping
+from itertools import compress, repeat
 from typing import cast
 
 from shardkv.limits import Limits
@@ -20,43 +20,64 @@ from shardkv_node.writes.claims.table import ClaimTable
 
 
 class TargetReader:
-    """`topology`: returns the newest view, which has the bounds of the shards."""
+    """`served`: the tablet of each route that the node serves. `topology`: returns the newest view."""
 
     def __init__(
-        self, store: Store, claims: ClaimTable, gate: ReadGate, limits: Limits, topology: Callable[[], Topology]
+        self,
+        store: Store,
+        served: Mapping[int, int],
+        claims: ClaimTable,
+        gate: ReadGate,
+        limits: Limits,
+        topology: Callable[[], Topology],
     ) -> None:
         self._store = store
+        self._served = served
         self._claims = claims
         self._gate = gate
         self._key_bytes_max = limits.key_bytes_max
         self._topology = topology
 
-    def targets_of(self, scan: ScanRequest, page: Page, tablets: Sequence[int]) -> list[bytes | None] | None:
-        """Return the `targets` of a page. `tablets`: those of the scan's shards, which must be served right now."""
+    def add_targets(self, scan: ScanRequest, page: Page, tablets: list[int]) -> list[int]:
+        """Set the `targets` of a page, and return the tablets that the gate must confirm for it.
+
+        `tablets`: those of the scan's shards, which must be served right now.
+        """
         follow = scan.follow
         assert follow is not None and scan.shards
         topology = self._topology()
         shard = topology.shards.get(scan.shards[0][0])
         view = None if shard is None else topology.keyspaces.get(shard.keyspace)
-        if view is None:
-            return None
-        by_route = dict(zip(starmap(route_of, scan.shards), tablets, strict=True))
-        if follow.guards and not self._is_guarded(follow, view, by_route):
-            return None
+        if view is None or route_of(*scan.shards[0]) not in view.routes:  # the name may have another keyspace now
+            return tablets
+        guarding = self._guarding_tablet(follow, view, tablets) if follow.guards else tablets[0]
+        if guarding is None:
+            return tablets
         keys = [*map(follow.prefix.__add__, page.values or ())]
-        homes = [*map(by_route.get, view.routes_of(keys))] if keys else []
+        homes = [*map(self._served.get, view.routes_of(keys))] if keys else []
         targets = self._read(keys, homes, room_in(page, min(scan.page_bytes, PAGE_BYTES_MAX)))
-        return None if self._gate.is_too_early(tablets) else targets
+        used = [tablet for tablet in {*tablets, guarding, *homes} if tablet is not None]
+        if self._gate.is_too_early(used):
+            return tablets
+        page.targets = targets
+        return used
 
-    def _is_guarded(self, follow: Follow, view: KeyspaceView, by_route: Mapping[int, int]) -> bool:
-        """Return whether the first guard in these shards has the expected value."""
-        for guard, route in zip(follow.guards, view.routes_of(follow.guards), strict=True):
-            if route in by_route:
-                return self._read([guard], [by_route[route]], len(follow.guard_value)) == [follow.guard_value]
-        return False
+    def _guarding_tablet(self, follow: Follow, view: KeyspaceView, scanned: list[int]) -> int | None:
+        """Read the first guard in the scanned shards, or else in any. Returns its tablet if it has the right value."""
+        chosen = None
+        for guard in follow.guards:
+            tablet = self._served.get(view.routes[view.position(guard)])
+            if tablet in scanned:
+                chosen = guard, tablet
+                break
+            if chosen is None and tablet is not None:
+                chosen = guard, tablet
+        if chosen is None or self._read([chosen[0]], [chosen[1]], len(follow.guard_value)) != [follow.guard_value]:
+            return None
+        return chosen[1]
 
     def _read(self, keys: list[bytes], homes: list[int | None], bytes_max: int) -> list[bytes | None]:
-        """Return the value of each key, or None. `homes`: the tablet of each; None if it is in another shard."""
+        """Return the value of each key, or None. `homes`: the tablet of each; None if it is on another node."""
         if not keys or bytes_max < 0:
             return [None] * len(keys)
         lengths = [*map(len, keys)]
