@@ -7,7 +7,7 @@ import re
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 import msgspec
@@ -37,6 +37,7 @@ _TYPES: dict[str, Any] = {
     "json": msgspec.Raw,
 }
 _DECODERS = {kind: msgspec.json.Decoder(wanted) for kind, wanted in _TYPES.items()}
+_decode_strings = msgspec.json.Decoder(list[str | None]).decode
 _BOOLS = dict.fromkeys(("true", "t", "yes", "1"), True) | dict.fromkeys(("false", "f", "no", "0"), False)
 _INTEGER = re.compile(r"([+-]?\d+)(?:\.0)?", re.ASCII)
 """pandas writes 7.0 in a column with gaps. More zeros could be thousands."""
@@ -146,10 +147,15 @@ def loses_digits(text: str) -> bool:
 
 def cells_of(texts: list[str], kind: str) -> list[str]:
     """Return the cell for each text of JSON. `kind` may be unknown."""
-    cells = ["" if text == "null" else text for text in texts] if "null" in texts else texts
-    if kind != "json" and '"' in "".join(cells):
-        decode = _DECODERS["text"].decode
-        cells = [(decode(cell) if "\\" in cell else cell[1:-1]) if cell.startswith('"') else cell for cell in cells]
+    joined = ",".join(texts)
+    has_strings = kind != "json" and '"' in joined
+    if has_strings:
+        with suppress(msgspec.DecodeError):
+            strings = _decode_strings(f"[{joined}]")
+            return [each or "" for each in strings] if "null" in joined else cast(list[str], strings)
+    cells = ["" if text == "null" else text for text in texts] if "null" in joined else texts
+    if has_strings:
+        cells = [_DECODERS["text"].decode(cell) if cell.startswith('"') else cell for cell in cells]
     return cells
 
 

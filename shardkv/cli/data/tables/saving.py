@@ -9,7 +9,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, compress, repeat
-from operator import itemgetter
+from operator import contains, itemgetter
 from typing import IO
 
 import msgspec
@@ -27,6 +27,7 @@ from shardkv.tables.untyped import UntypedTable
 
 STRING_KINDS = ("text", "decimal", "date", "datetime", "uuid")
 _NULL = msgspec.Raw(b"null")
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 type ExpiringRows = tuple[list[bytes], list[bytes], list[int]]
 """Keys, values, and expiries as in `RecordPage`."""
@@ -81,9 +82,13 @@ def _with_own_columns(record: bytes, fields: dict[str, msgspec.Raw], expiry: int
 
 
 class _SpooledPage(msgspec.Struct):
-    rows: int
-    cells: dict[str, list[str]]
-    """As they are written, with marks and quotes."""
+    lines: list[str]
+    """The cells of the columns that are known so far, as they are written."""
+    width: int
+    """The number of these columns. Later ones follow them."""
+    names: list[str]
+    """The columns that its records have."""
+    expiries: list[str]
     exact: dict[int, dict[str, bytes]]
     """By row: the JSON for the column EXACT_FIELDS, as far as this page shows it."""
 
@@ -120,24 +125,26 @@ class CsvWriter:
         expires = False
         with tempfile.TemporaryFile() as spool:
             for page in pages:
-                spooled = self._convert(page)
-                if self._is_exact and any(page.expiries):
-                    spooled.cells[EXPIRY] = [str(expiry or "") for expiry in page.expiries]
-                    expires = True
-                sizes.append(spool.write(msgspec.msgpack.encode(spooled)))
+                expires |= self._is_exact and any(page.expiries)
+                sizes.append(spool.write(msgspec.msgpack.encode(self._convert(page))))
             spool.seek(0)
-            names = [*self._names, *[EXPIRY] * expires]
             has_exact = self._is_exact and self.ambiguous > 0
-            if names:
-                self._write_rows(out, [[self._text_cell(name)] for name in names + [EXACT_FIELDS] * has_exact])
+            header = [*self._names, *[EXPIRY] * expires, *[EXACT_FIELDS] * has_exact]
+            if header:
+                self._write_lines(out, [self._delimiter.join(map(self._text_cell, header))], len(header))
             for size in sizes:
                 spooled = msgspec.msgpack.decode(spool.read(size), type=_SpooledPage)
-                columns = [spooled.cells.get(name) or [""] * spooled.rows for name in names]
-                self._write_rows(out, [*columns, self._exact_cells(spooled)] if has_exact else columns)
+                empty = [""] * len(spooled.lines)
+                columns = [spooled.lines] * bool(spooled.width) + [empty] * (len(self._names) - spooled.width)
+                columns += [spooled.expiries or empty] if expires else []
+                columns += [self._exact_cells(spooled)] if has_exact else []
+                self._write_lines(out, self._joined(columns), len(header))
 
     def _convert(self, page: RecordPage) -> _SpooledPage:
         rows = page.fields
-        names = [*dict.fromkeys(chain.from_iterable(rows))]
+        names = [*rows[0]]
+        if len(set[str]().union(*rows)) > len(names):
+            names = [*dict.fromkeys(chain.from_iterable(rows))]
         exact = defaultdict[int, dict[str, bytes]](dict)
         for name in OWN_COLUMNS if self._is_exact else ():
             if name in names:
@@ -149,8 +156,8 @@ class CsvWriter:
         has_gaps = min(sizes) < len(names)
         cells = {}
         for name in names:
-            values = map(dict.get, rows, repeat(name), repeat(_NULL), strict=False)
-            joined = b"\n".join(values).decode()
+            values = [*map(dict.get, rows, repeat(name), repeat(_NULL), strict=False)]
+            joined = _encode_lines(values)[:-1].decode()
             texts = joined.split("\n")
             cells[name] = self._cells(name, texts)
             for at in self._ambiguous_rows(name, texts, joined):
@@ -160,7 +167,13 @@ class CsvWriter:
                 exact[at][name] = b"null"
         self._names |= dict.fromkeys(names)
         self._sizes.update(sizes)
-        return _SpooledPage(len(rows), cells, exact)
+        empty = [""] * len(rows)
+        lines = self._joined([cells.get(name, empty) for name in self._names] or [empty])
+        expiries = [str(expiry or "") for expiry in page.expiries] if any(page.expiries) else []
+        return _SpooledPage(lines, len(self._names), names, expiries, exact)
+
+    def _joined(self, columns: list[list[str]]) -> list[str]:
+        return columns[0] if len(columns) == 1 else [*map(self._delimiter.join, zip(*columns, strict=True))]
 
     def _ambiguous_rows(self, name: str, texts: list[str], joined: str) -> list[int]:
         """Return the rows whose cell is read as another value, such as a number in a column of strings."""
@@ -180,15 +193,14 @@ class CsvWriter:
         cells = cells_of(texts, kind)
         if self._spreadsheet:
             cells = marked_cells(cells, texts, kind, self._delimiter)
-        if self._needs_quotes("".join(cells)):
-            cells = [*map(self._quoted, cells)]
+        cells = self._quoted(cells)
         if self._is_exact and kind != "json" and '""' in texts:
             cells = [text if text == '""' else cell for cell, text in zip(cells, texts, strict=True)]
         return cells
 
     def _exact_cells(self, page: _SpooledPage) -> list[str]:
-        lacked = {name: b"null" for name in self._names if name not in page.cells}
-        patches = [tuple((page.exact.get(at, {}) | lacked).items()) for at in range(page.rows)]
+        lacked = {name: b"null" for name in self._names if name not in page.names}
+        patches = [tuple((page.exact.get(at, {}) | lacked).items()) for at in range(len(page.lines))]
         cells = {
             patch: self._text_cell(msgspec.json.encode({name: msgspec.Raw(data) for name, data in patch}).decode())
             for patch in set(patches) - {()}
@@ -196,20 +208,22 @@ class CsvWriter:
         return [*map(cells.get, patches, repeat(""), strict=False)]
 
     def _text_cell(self, text: str) -> str:
-        return self._quoted(marked(text, self._delimiter, is_text=True) if self._spreadsheet else text) or '""'
+        return self._quoted([marked(text, self._delimiter, is_text=True) if self._spreadsheet else text])[0] or '""'
 
-    def _needs_quotes(self, text: str) -> bool:
-        return self._delimiter in text or '"' in text or "\n" in text or "\r" in text or BOM in text
+    def _quoted(self, cells: list[str]) -> list[str]:
+        """Put the cells that need it into quotes."""
+        joined = "".join(cells)
+        needs = [map(contains, cells, repeat(each)) for each in (self._delimiter, *f'"\r\n{BOM}') if each in joined]
+        if not needs:
+            return cells
+        rows = zip(cells, map(any, zip(*needs, strict=True)), strict=True)
+        return ['"' + cell.replace('"', '""') + '"' if needs_quotes else cell for cell, needs_quotes in rows]
 
-    def _quoted(self, cell: str) -> str:
-        return '"' + cell.replace('"', '""') + '"' if self._needs_quotes(cell) else cell
-
-    def _write_rows(self, out: IO[bytes], columns: list[list[str]]) -> None:
-        if len(columns) == 1:  # an empty line is no row
-            columns[0] = [cell or '""' for cell in columns[0]]
+    def _write_lines(self, out: IO[bytes], lines: list[str], width: int) -> None:
+        if width == 1:  # an empty line is no row
+            lines = [line or '""' for line in lines]
         elif self._spreadsheet and self._is_exact:  # split at another delimiter, a line such as -5,0+A1 is a formula
-            columns[0] = [TEXT_MARK + cell if cell[:1] == "-" else cell for cell in columns[0]]
-        lines = map(self._delimiter.join, zip(*columns, strict=True))
+            lines = [TEXT_MARK + line if line[:1] == "-" else line for line in lines]
         if out.isatty():
             out.writelines(escaped_bytes(line.encode()) + b"\n" for line in lines)
         else:
