@@ -54,6 +54,7 @@ TWINS = (
     "tables/blocking/client.py",
     "tables/blocking/definitions.py",
     "tables/blocking/entries.py",
+    "tables/blocking/inserts.py",
     "tables/blocking/leases.py",
     "tables/blocking/note_feed.py",
     "tables/blocking/notes.py",

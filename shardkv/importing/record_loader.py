@@ -5,6 +5,7 @@ Invariant: a stored record is read, merged with its row, and written in one tran
 
 import time
 from collections.abc import Iterable
+from itertools import compress, repeat
 from math import inf
 from typing import Any
 
@@ -28,7 +29,8 @@ from shardkv.importing.reader import ImportBatch
 from shardkv.importing.records import LOAD_RECORDS, RecordRules, TableBatch, known_fields
 from shardkv.importing.tasks import Note
 from shardkv.layers.blocking import RawTransaction
-from shardkv.tables.blocking.writes import RecordPut, put_records
+from shardkv.tables.blocking.inserts import count_new, expects_new, try_insert
+from shardkv.tables.blocking.writes import RecordPut, plain_puts, put_records
 from shardkv.tables.definition import MigrationProgress
 from shardkv.tables.ownership import named_migrations
 from shardkv.tables.table import schema_of
@@ -69,7 +71,7 @@ class RecordLoader:
     def _store_step(self, batch: TableBatch, rows: range) -> list[bool]:
         """Returns nothing if the step must be repeated."""
         try:
-            stored: list[bool] = self._store.transact(self._put, batch, rows)
+            stored = self._store_rows(batch, rows)
         except ShardKVError as error:
             is_too_large = isinstance(error, BatchTooLarge | KeyTooLarge | ValueTooLarge)
             if len(rows) > 1 and (is_too_large or isinstance(error, TransactionConflict)):
@@ -87,14 +89,37 @@ class RecordLoader:
         self._step = min(LOAD_RECORDS, self._step + self._step // 16 + 1)
         return stored
 
-    def _put(self, tx: RawTransaction, batch: TableBatch, rows: range) -> list[bool]:
+    def _store_rows(self, batch: TableBatch, rows: range) -> list[bool]:
+        """Returns whether each row was stored, which it is unless it has expired."""
+        store, table = self._store, self._schema
+        if not batch.lacked and expects_new(store, table):
+            is_live, puts = self._puts(batch, rows, {})
+            if try_insert(store, table, puts):
+                return is_live
+        is_live, new = store.transact(self._put, batch, rows)
+        count_new(store, table, new)
+        return is_live
+
+    def _put(self, tx: RawTransaction, batch: TableBatch, rows: range) -> tuple[list[bool], int]:
+        old = {} if batch.is_whole else tx.get_many(batch.keys[rows.start : rows.stop])
+        is_live, puts = self._puts(batch, rows, old)
+        return is_live, put_records(tx, self._schema, puts)
+
+    def _puts(
+        self, batch: TableBatch, rows: range, old: dict[bytes, bytes | None]
+    ) -> tuple[list[bool], list[RecordPut]]:
+        """Return whether each row is unexpired, and the puts for those. `old`: the stored records."""
+        part = slice(rows.start, rows.stop)
+        keys, expiries = batch.keys[part], batch.expiries[part]
+        is_merged = batch.lacked or {*old.values()} - {None} or len({*keys}) < len(keys)
+        if not is_merged and not any(expiries):
+            record_ids = map(bytes.removeprefix, keys, repeat(self._schema.keys.prefix))
+            return [True] * len(rows), plain_puts(record_ids, batch.values[part], inf)
         now_ms = int(time.time() * 1000)
-        is_live = [not expiry or expiry > now_ms for expiry in batch.expiries[rows.start : rows.stop]]
-        live = [at for at, is_kept in zip(rows, is_live, strict=True) if is_kept]
-        old = {} if batch.is_whole else tx.get_many([batch.keys[at] for at in live])
+        is_live = [not expiry or expiry > now_ms for expiry in expiries]
         start = len(self._schema.keys.prefix)
         puts = []
-        for at in live:
+        for at in compress(rows, is_live):
             key, data, expiry = batch.keys[at], batch.values[at], batch.expiries[at]
             old_data = old.get(key)
             if old_data is not None or batch.lacked:
@@ -103,8 +128,7 @@ class RecordLoader:
             ttl_s = min(expiry - now_ms, TTL_MS_MAX) / 1000 if expiry else inf
             keeps_ttl = old_data is not None and not batch.has_expiry[at]
             puts.append(RecordPut(key[start:], data, ttl_s, keep_ttl=keeps_ttl, if_absent=False))
-        put_records(tx, self._schema, puts)
-        return is_live
+        return is_live, puts
 
     def _merged(self, old_data: bytes | None, batch: TableBatch, at: int) -> bytes:
         """Return the record of a row, with the stored fields that the row says nothing about."""

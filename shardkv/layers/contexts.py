@@ -69,6 +69,8 @@ class StoreContext(_StateKeeper):
     """It has the `_move` of a client."""
     can_follow: bool = False
     """It has the `_follow` of a client."""
+    is_range: Callable[[], bool] = field(default=bool)
+    """Returns whether it knows that its keyspace is partitioned by range. Only a hint: that can change."""
     takes_timeouts: bool = False
     """Its calls take `timeout`."""
     orders_lock_waiters: bool = False

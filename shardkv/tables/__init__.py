@@ -32,13 +32,14 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     zones           keeps times with and without a zone apart
     unready         keeps duplicates out of a unique index that is not ready
     writes          a put, update or delete, with its index entries
+    inserts         stores new records without a read
     scans           the iterator of a query
     steps           goes through a live table
     audit           compares records with their entries, and repairs those; `verify`
     leases          lets one program build an index
     upkeep          adding and dropping indexes, and dropping a table
     upgrade         from format 1 to format 2
-    bulk            `load` and `migrate`
+    bulk            `load`, `delete_range` and `migrate`
     client          the objects that `db.table` and `tx.table` return
 
 For imports, restores and deletes of ranges:

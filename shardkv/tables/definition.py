@@ -11,7 +11,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from itertools import product, repeat
+from itertools import product, repeat, takewhile
 from operator import add, itemgetter
 from typing import Any, Literal
 from uuid import UUID
@@ -58,6 +58,10 @@ class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
     """The steps from its value to the indexed ones: names, and EACH."""
     folded: bool = False
     """Whether its text is indexed without regard to case."""
+
+    def is_key_field(self, field: KeyField) -> bool:
+        """Return whether this field of an index has the part that a field of the key has."""
+        return (self.name, self.kind) == (field.name, field.kind) and not (self.path or self.folded)
 
     def part_of(self, value: object) -> str:
         """Return the part for a value. Raises InvalidArgument."""
@@ -190,6 +194,15 @@ class TableDefinition(msgspec.Struct, frozen=True):
             first = index.fields[0]
             return self.tag and first.name == self.key[0].name and not first.folded
         return index.layout == "local" and not index.unique
+
+    def shared_start(self, index: IndexDefinition) -> int:
+        """Return the number of leading fields that the key and an index have in common."""
+        return sum(takewhile(bool, map(KeyField.is_key_field, index.fields, self.key, strict=False)))
+
+    def id_start_for(self, index: IndexDefinition, record_id: bytes) -> bytes:
+        """Return what the id of any record starts with that has the same values in an index as this one."""
+        count = sum(takewhile(bool, (any(each.is_key_field(field) for each in index.fields) for field in self.key)))
+        return join_parts(untagged(record_id).decode().split(END)[:count], tag=self.tag)
 
     def maintained(self) -> dict[str, IndexDefinition]:
         """Return the indexes that writers keep in step."""

@@ -30,13 +30,11 @@ def all_fences(prefix: bytes) -> list[bytes]:
 
 
 def fences_for(prefix: bytes, start: bytes, stop: bytes) -> list[bytes]:
-    """Return fences of which each node that scans [start, stop) most likely has one."""
-    return [fence_beside(prefix, start)] if has_one_tag(start, stop) else all_fences(prefix)
-
-
-def fence_prefix(prefix: bytes) -> bytes:
-    """Return what all fences of the table with this prefix start with."""
-    return prefix + b"!fence.{"
+    """Return fences of which each node that scans [start, stop) in a hash keyspace most likely has one."""
+    if not (has_one_tag(start, stop) or stop == start + b"\0"):
+        return all_fences(prefix)
+    place, suffixes = hash_token(start) >> _SHIFT, _suffixes()
+    return [prefix + suffixes[(place + step) % len(suffixes)] for step in (0, 1, -1)]  # a shard may end in its range
 
 
 def tag_beside(key: bytes) -> bytes:

@@ -235,6 +235,19 @@ class CommandRun:
         self.table_exports.append((table, file, dict(self.model[table])))
 
     @step
+    def move_a_tenant(self):
+        table, tenant = self.random.choice(self.tables), self.random.choice(TENANTS)
+        records = self.db.table(table.table)
+        records.migrate(lambda record: record, name=MIGRATION)
+        own = {key: item for key, item in self.model[table].items() if key.startswith(table.prefix_of(tenant))}
+        self.command("table", "export", table.name, tenant, file := self.new_file(self.random.choice(TABLE_FILES)))
+        assert records.delete_range(tenant) == len(own)
+        self.check({table: [{key: item for key, item in self.model[table].items() if key not in own}]})
+        self.import_table((table, file, own))
+        self.command("table", "verify", table.name, tenant)
+        assert f"Checked {len(own)} record" in self.printed
+
+    @step
     def move_a_table(self):
         self.export_table(table := self.random.choice(self.tables))
         records = self.db.table(table.table)

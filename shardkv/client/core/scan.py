@@ -33,6 +33,7 @@ from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partial import Missing, add_missing, missing_of, wants_partial
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
+from shardkv.topology.tokens import hash_token
 from shardkv.wire.checks import check_limit, check_range, check_with_version, to_bounds
 from shardkv.wire.messages import Follow, Page, ScanRequest
 from shardkv.write_batch import Text, pack_text
@@ -247,6 +248,8 @@ def plan_follow(start: bytes, stop: bytes, follow: Follow, *, limit: int, revers
     request = ScanRequest(
         start, stop, reverse, keys_only=False, limit=limit, page_bytes=PAGE_BYTES_MAX, shards=None, follow=follow
     )
+    if stop == start + b"\0":  # a single key, which needs only one shard of a hash keyspace
+        request.tokens = (token := hash_token(start)), token + 1
     return ScanPlan(request, limit, keyspace)
 
 

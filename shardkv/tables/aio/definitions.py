@@ -229,6 +229,8 @@ def guard_beside(
     """Return the guard that is nearest to a key, and the value that it has while the copy is current."""
     if copy.definition.stamp is None or store._layers.is_embedded:
         return table.keys.definition, copy.data
+    if store._layers.is_range():  # the fences are adjacent, and the version of one serves all writes
+        key = b""
     return fence_beside(table.keys.prefix, key), copy.definition.stamp.encode()
 
 
@@ -244,7 +246,7 @@ async def definition_for_writes(
     copy: DefinitionCopy | None = copies.get(table.name)
     if copy is None:
         key = table.keys.prefix + record_id
-        copy, guard, version = await _guarded_copy(store, table, key, tx if is_alone else None)
+        copy, guard, version = await guarded_copy(store, table, key, tx if is_alone else None)
         copies[table.name] = copy
         tx._layers.required_versions[guard] = version
         tx._layers.on_conflict.append(partial(copy.guards.pop, guard, None))
@@ -256,7 +258,7 @@ async def definition_for_writes(
     return copy
 
 
-async def _guarded_copy(
+async def guarded_copy(
     store: AsyncRawStore, table: TableSchema[Any], key: bytes, reader: AsyncRawTransaction | None
 ) -> tuple[DefinitionCopy, bytes, int]:
     """Return a copy for a write of this key, a guard, and the version that the guard must have.

@@ -2,7 +2,8 @@
 
 While writers do not maintain it, nothing would make two puts of one value conflict, so a new value is refused. While it
 is filled, every put that takes a value writes its entry. The records without an entry can then only lose values, so a
-scan outside the transaction finds each holder that the entries miss.
+scan outside the transaction finds each holder that the entries miss. If the index has leading fields of the key, only
+the records that share those can be holders.
 
 A migration may take new values in both states. Its steps follow each other, so it can keep track of all holders itself.
 """
@@ -17,6 +18,7 @@ from shardkv.tables.aio.definitions import DefinitionCopy
 from shardkv.tables.checks import unique_violation
 from shardkv.tables.definition import IndexDefinition, is_exclusive
 from shardkv.tables.schema import TableSchema
+from shardkv.wire.checks import next_prefix
 
 Replacement = tuple[bytes, bytes | None, bytes]
 """The id of a record, its old JSON if it has one, and its new JSON."""
@@ -57,12 +59,15 @@ async def unfilled_holder(
     await tx.get_many([value for value in taken if len(value) <= limit])
     replaced = {record_id for record_id, _, _ in puts}
     filled = await store.get(keys.progress(name))
-    async for key, data in store.scan(keys.prefix + filled if filled else keys.records[0], keys.records[1]):
-        holder = key.removeprefix(keys.prefix)
-        for value in taken.keys() & _values_of(table, name, index, holder, data):
-            is_other = holder not in replaced and table.records_among([key])
-            if is_other and value in _values_of(table, name, index, holder, await tx.get(key)):
-                return taken[value], holder
+    unfilled = keys.prefix + filled if filled else keys.records[0]
+    for prefix in sorted({keys.prefix + table.declared.id_start_for(index, each) for each in taken.values()}):
+        stop = next_prefix(prefix) or b""
+        async for key, data in store.scan(min(max(prefix, unfilled), stop), stop):
+            holder = key.removeprefix(keys.prefix)
+            for value in taken.keys() & _values_of(table, name, index, holder, data):
+                is_other = holder not in replaced and table.records_among([key])
+                if is_other and value in _values_of(table, name, index, holder, await tx.get(key)):
+                    return taken[value], holder
     return None
 
 

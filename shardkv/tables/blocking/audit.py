@@ -1,19 +1,21 @@
 """Generated from tables/aio/audit.py by `python -m tests.make_client`: change that file."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
 from typing import Any
 
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.definitions import read_copy, stored_copy
-from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
+from shardkv.tables.blocking.steps import range_steps, record_steps, transact_in_parts
 from shardkv.tables.blocking.writes import GRACE_S_MAX, entry_ttl, other_holder
 from shardkv.tables.checks import RecordFault, check_record, unique_violation
-from shardkv.tables.definition import IndexDefinition, TableDefinition, parse_definition
+from shardkv.tables.definition import IndexDefinition, TableDefinition, join_parts, parse_definition
+from shardkv.tables.queries import BATCH_ROWS_MAX, TableQuery
 from shardkv.tables.reports import OnProgress, TableProblem, TableReport
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.zones import ZoneAudit
+from shardkv.wire.checks import next_prefix
 
 TTL_TOLERANCE_S = 10.0
 """A record and its entry are read at different moments."""
@@ -34,25 +36,56 @@ def _is_settled(index: IndexDefinition) -> bool:
     return index.state == "ready" and index.layout in ("spread", "local")
 
 
-def verify_table(store: RawStore, table: TableSchema[Any], progress: OnProgress | None, *, repair: bool) -> TableReport:
+def verify_table(
+    store: RawStore,
+    table: TableSchema[Any],
+    query: TableQuery,
+    values: Sequence[object],
+    progress: OnProgress | None,
+    *,
+    repair: bool,
+) -> TableReport:
+    """Check the records that have `values` in the leading fields of their key. `query`: the query for those."""
+
     def check_step(tx: RawTransaction, keys: list[bytes]) -> list[TableProblem]:
         indexes = {name: index for name, index in (indexes_in(tx, table)).items() if _is_settled(index)}
         return check_records(tx, table, indexes, keys, repair=repair)
 
     copy = (stored_copy if repair else read_copy)(store, table)
     report = TableReport(unchecked=[name for name, each in copy.definition.indexes.items() if not _is_settled(each)])
+    if query.is_empty:
+        return report
     zones = ZoneAudit(table.name, table.time_fields)
-    for keys in record_steps(store, table, progress):
+    for keys in record_steps(store, table, progress, span=(query.start, query.stop)):
         zones.add(keys)
         for problems in transact_in_parts(store, check_step, keys):
             report._add(problems)
         report.records += len(keys)
-    for keys in entry_steps(store, table, progress):
-        stale = store.transact(partial(check_entries, repair=repair, only_settled=True), table, keys)
-        report._add(stale)
-        zones.add(keys, ignored={problem.key for problem in stale})
+    for span, id_start in _entry_ranges(table, copy.definition, values):
+        size = BATCH_ROWS_MAX if id_start else None  # most of those belong to other records
+        for keys in range_steps(store, span, "entries", progress, size=size, value_prefix=id_start):
+            stale = store.transact(partial(check_entries, repair=repair, only_settled=True), table, keys)
+            report._add(stale)
+            zones.add(keys, ignored={problem.key for problem in stale})
     report._add(TableProblem("zones", key, str(error)) for key, error in zones.mixes())
     return report
+
+
+def _entry_ranges(
+    table: TableSchema[Any], stored: TableDefinition, values: Sequence[object]
+) -> Iterator[tuple[tuple[bytes, bytes], bytes]]:
+    """Yield the ranges with the entries of the records that have these leading values, including stale entries.
+
+    If a range also has those of other records, it comes with what the ids of the wanted ones start with.
+    """
+    if not values:
+        yield table.keys.entries, b""
+        return
+    parts = table.parts(table.key_names, stored.key, values)
+    for name, index in stored.indexes.items():
+        shared = stored.shared_start(index)
+        start = table.keys.index_prefix(name) + join_parts(parts[:shared], tag=index.tag)
+        yield (start, next_prefix(start) or b""), b"" if shared >= len(parts) else join_parts(parts, tag=stored.tag)
 
 
 def check_records(

@@ -1,6 +1,7 @@
 """Generated from tables/aio/bulk.py by `python -m tests.make_client`: change that file."""
 
 from collections.abc import Callable, Iterable, Sized
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -10,11 +11,14 @@ from shardkv.base.units import Ttl, to_ttl_ms
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, ShardKVError, TransactionConflict
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.definitions import read_copy, stored_copy
-from shardkv.tables.blocking.steps import end_of
+from shardkv.tables.blocking.inserts import store_records
+from shardkv.tables.blocking.steps import end_of, range_steps, transact_in_parts
 from shardkv.tables.blocking.unready import AsyncUniqueValues
-from shardkv.tables.blocking.writes import NamedFields, RecordPut, plan_put, plan_puts, put_records
+from shardkv.tables.blocking.writes import NamedFields, RecordPut, delete_records, plan_put, plan_puts, put_records
+from shardkv.tables.blocking.zones import check_zones
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.history import mark_of
+from shardkv.tables.queries import TableQuery
 from shardkv.tables.readings import describe_function
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
@@ -49,7 +53,7 @@ def load_records[Record](
         while puts := puts or plan_puts(table, islice(remaining, size), ttl, LOAD_BYTES):
             step = puts[:size]
             try:
-                store.transact(put_records, table, step)
+                store_records(store, table, step)
             except _TRY_FEWER:
                 if len(step) == 1:
                     raise
@@ -72,6 +76,43 @@ def load_records[Record](
 def _grown(size: int, size_max: int) -> int:
     """Return the size of the step after one that has succeeded. It grows slowly, so that few steps fail."""
     return min(size + size // 16 + 1, size_max)
+
+
+def delete_in_steps(store: RawStore, table: TableSchema[Any], query: TableQuery, progress: OnProgress | None) -> int:
+    """Delete the records of a query by the key, in many transactions, and return their number."""
+    if query.is_empty:
+        return 0
+    _refuse_after_loss(store, table, query)
+    deleted = 0
+    for keys in range_steps(store, (query.start, query.stop), "records", progress, size=LOAD_RECORDS):
+        deleted += sum(transact_in_parts(store, partial(_delete_found, table, query), keys))
+    _refuse_after_loss(store, table, query)  # one may have been accepted in the meantime
+    return deleted
+
+
+def delete_in_range(tx: RawTransaction, table: TableSchema[Any], query: TableQuery) -> int:
+    """Delete the records of a query by the key, and return their number."""
+    if query.is_empty:
+        return 0
+    keys = [key for key, _ in tx.scan(query.start, query.stop)]  # the transaction keeps the values
+    _refuse_after_loss(tx._store, table, query)
+    return _delete_found(table, query, tx, keys)
+
+
+def _delete_found(table: TableSchema[Any], query: TableQuery, tx: RawTransaction, keys: list[bytes]) -> int:
+    records = table.records_among(keys)
+    if query.time_bounds:
+        check_zones(tx._store, table, query.time_bounds, "query", records)
+    return delete_records(tx, table, [key.removeprefix(table.keys.prefix) for key in records])
+
+
+def _refuse_after_loss(store: RawStore, table: TableSchema[Any], query: TableQuery) -> None:
+    """No scan finds the lost records, so they would return. A delete of the whole range would hit other keys too."""
+    if store._has_loss(query.start, query.stop):
+        raise InvalidArgument(
+            f"Cannot delete a range of the table {table.name}: its shard has lost data that a restore may put back.",
+            hint="First restore or forget that loss. `shardkv cluster status` shows how.",
+        )
 
 
 class TableMigration[Record]:

@@ -223,6 +223,8 @@ def guard_beside(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy,
     """Return the guard that is nearest to a key, and the value that it has while the copy is current."""
     if copy.definition.stamp is None or store._layers.is_embedded:
         return table.keys.definition, copy.data
+    if store._layers.is_range():  # the fences are adjacent, and the version of one serves all writes
+        key = b""
     return fence_beside(table.keys.prefix, key), copy.definition.stamp.encode()
 
 
@@ -238,7 +240,7 @@ def definition_for_writes(
     copy: DefinitionCopy | None = copies.get(table.name)
     if copy is None:
         key = table.keys.prefix + record_id
-        copy, guard, version = _guarded_copy(store, table, key, tx if is_alone else None)
+        copy, guard, version = guarded_copy(store, table, key, tx if is_alone else None)
         copies[table.name] = copy
         tx._layers.required_versions[guard] = version
         tx._layers.on_conflict.append(partial(copy.guards.pop, guard, None))
@@ -250,7 +252,7 @@ def definition_for_writes(
     return copy
 
 
-def _guarded_copy(
+def guarded_copy(
     store: RawStore, table: TableSchema[Any], key: bytes, reader: RawTransaction | None
 ) -> tuple[DefinitionCopy, bytes, int]:
     """Return a copy for a write of this key, a guard, and the version that the guard must have.

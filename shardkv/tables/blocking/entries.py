@@ -1,7 +1,6 @@
 """Generated from tables/aio/entries.py by `python -m tests.make_client`: change that file."""
 
 from collections.abc import Iterable
-from contextlib import suppress
 from itertools import compress
 from typing import Any, NamedTuple, cast
 
@@ -11,7 +10,7 @@ from shardkv.tables.blocking.definitions import DefinitionCopy, guard_beside, re
 from shardkv.tables.fences import fences_for
 from shardkv.tables.queries import TableQuery
 from shardkv.tables.schema import TableSchema
-from shardkv.wire.messages import Follow
+from shardkv.wire.messages import Follow, Page
 
 
 class IndexRows(NamedTuple):
@@ -44,51 +43,50 @@ class TableEntries:
 
     def read(self, copy: DefinitionCopy, query: TableQuery, count: int) -> tuple[IndexRows | None, TableQuery | None]:
         """Read up to `count` entries. Returns what `with_records` does, and the rest of the query, if any."""
-        can_follow = self._can_follow(copy) and not query.is_empty
-        if can_follow:
-            with suppress(AuthError):
-                return self._follow(copy, query, count)
-        entries = rows_of(self._reader, query, count)
-        rows = self.with_records(copy, entries, query.start)
-        if can_follow:
-            self._store._layers.state(_Unfollowed).add(self._table.name)
-        index = copy.definition.indexes[self._name]
-        return rows, query.after(index.position_of(entries[-1][0])) if len(entries) == count else None
-
-    def _can_follow(self, copy: DefinitionCopy) -> bool:
-        """Return whether the nodes that have the entries can add their records, and check a fence."""
-        context = self._store._layers
         stored = copy.definition
-        return (
-            context.can_follow
-            and self._reader is self._store  # a transaction must note each read
-            and stored.stamp is not None
-            and stored.is_beside_records(stored.indexes[self._name])
-            and self._table.name not in context.state(_Unfollowed)
-        )
-
-    def _follow(
-        self, copy: DefinitionCopy, query: TableQuery, count: int
-    ) -> tuple[IndexRows | None, TableQuery | None]:
-        """Like `read`, usually with one request."""
-        index = copy.definition.indexes[self._name]
-        prefix = self._table.keys.prefix
-        follow = Follow(prefix, fences_for(prefix, query.start, query.stop), (copy.definition.stamp or "").encode())
-        client = cast(RawClient, self._store)
-        page = client._follow(query.start, query.stop, follow, limit=count, reverse=query.reverse)
-        record_ids = page.values or []
-        positions = index.positions_of(page.keys)
+        index = stored.indexes[self._name]
+        is_near = stored.is_beside_records(index) or self._store._layers.is_range()
+        page = self.follow(copy, query, count) if is_near else None
+        if page is None:
+            entries = rows_of(self._reader, query, count)
+            rows = self.with_records(copy, entries, query.start)
+            return rows, query.after(index.position_of(entries[-1][0])) if len(entries) == count else None
         rest = None
         if page.frontier is not None:
-            rest = query.after(positions[-1]) if positions else query.from_frontier(page.frontier)
-        if page.targets is None or len({*positions}) < len(positions):
-            return self.with_records(copy, zip(page.keys, record_ids, strict=True), query.start), rest
-        values = page.targets
+            rest = query.after(index.position_of(page.keys[-1])) if page.keys else query.from_frontier(page.frontier)
+        return self.rows_in(copy, page, query.start), rest
+
+    def follow(self, copy: DefinitionCopy, query: TableQuery, count: int) -> Page | None:
+        """Read up to `count` entries, to which their nodes add the records that they have. None: that is impossible."""
+        context, table, stamp = self._store._layers, self._table, copy.definition.stamp
+        is_in_transaction = self._reader is not self._store  # which must note each read
+        if not context.can_follow or is_in_transaction or stamp is None or query.is_empty:
+            return None
+        unfollowed = context.state(_Unfollowed)
+        if table.name in unfollowed:
+            return None
+        if context.is_range():
+            guards = [guard_beside(self._store, table, copy, query.start)[0]]
+        else:
+            guards = fences_for(table.keys.prefix, query.start, query.stop)
+        follow, client = Follow(table.keys.prefix, guards, stamp.encode()), cast(RawClient, self._store)
+        try:
+            return client._follow(query.start, query.stop, follow, limit=count, reverse=query.reverse)
+        except AuthError:
+            unfollowed.add(table.name)
+            return None
+
+    def rows_in(self, copy: DefinitionCopy, page: Page, start: bytes) -> IndexRows | None:
+        """Do what `with_records` does for the result of `follow`. It reads only what the nodes have left out."""
+        record_ids, values = page.values or [], page.targets
+        positions = copy.definition.indexes[self._name].positions_of(page.keys)
+        if values is None or len({*positions}) < len(positions):
+            return self.with_records(copy, zip(page.keys, record_ids, strict=True), start)
         if None in values:
-            keys = [prefix + record_id for record_id in record_ids]
-            stored = client.get_many([key for key, value in zip(keys, values, strict=True) if value is None])
+            keys = [*map(self._table.keys.prefix.__add__, record_ids)]
+            stored = self._store.get_many([key for key, value in zip(keys, values, strict=True) if value is None])
             values = [*map(stored.get, keys, values, strict=False)]
-        return _existing(positions, record_ids, values), rest
+        return _existing(positions, record_ids, values)
 
     def with_records(
         self, copy: DefinitionCopy, entries: Iterable[tuple[bytes, bytes]], start: bytes

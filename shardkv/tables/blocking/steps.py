@@ -20,10 +20,14 @@ def end_of(store: RawStore, start: bytes, stop: bytes) -> bytes:
 
 
 def record_steps(
-    store: RawStore, table: TableSchema[Any], progress: OnProgress | None, resume_at: bytes = b""
+    store: RawStore,
+    table: TableSchema[Any],
+    progress: OnProgress | None,
+    resume_at: bytes = b"",
+    span: tuple[bytes, bytes] | None = None,
 ) -> Iterator[list[bytes]]:
-    """Yield the keys of a table's records in steps, without those of other programs."""
-    for keys in _steps_through(store, table.keys.records, "records", progress, resume_at):
+    """Yield the keys of a table's records in steps, without those of other programs. `span`: only of this range."""
+    for keys in range_steps(store, span or table.keys.records, "records", progress, resume_at):
         if own := table.records_among(keys):
             yield own
 
@@ -33,17 +37,23 @@ def entry_steps(
 ) -> Iterator[list[bytes]]:
     """Yield the keys of an index in steps; by default, all keys of the table that are not records."""
     prefix = table.keys.entries[0] if index is None else table.keys.index_prefix(index)
-    return _steps_through(store, (prefix, next_prefix(prefix) or b""), "entries", progress)
+    return range_steps(store, (prefix, next_prefix(prefix) or b""), "entries", progress)
 
 
-def _steps_through(
+def range_steps(
     store: RawStore,
     span: tuple[bytes, bytes],
     phase: Literal["records", "entries"],
     progress: OnProgress | None,
     resume_at: bytes = b"",
+    *,
+    size: int | None = None,
+    value_prefix: bytes = b"",
 ) -> Iterator[list[bytes]]:
-    """Yield the keys of a range in steps. They are read outside transactions, so inserts do not conflict."""
+    """Yield the keys of a range in steps. They are read outside transactions, so inserts do not conflict.
+
+    `size`: of a step; by default STEP_KEYS. `value_prefix`: yield only the keys whose values start with this.
+    """
     start = span[0]
     stop = end_of(store, *span)
     position = min(max(start, resume_at), stop)
@@ -52,8 +62,16 @@ def _steps_through(
         done = store.count(start, position)
         total = done + store.count(position, stop)
         progress(TableProgress(phase, done, total))
-    while keys := list(store.scan(position, stop, limit=STEP_KEYS, keys_only=True)):
-        yield keys
+    while True:
+        if value_prefix:
+            rows = list(store.scan(position, stop, limit=size or STEP_KEYS))
+            keys, wanted = [key for key, _ in rows], [key for key, value in rows if value.startswith(value_prefix)]
+        else:
+            keys = wanted = list(store.scan(position, stop, limit=size or STEP_KEYS, keys_only=True))
+        if not keys:
+            return
+        if wanted:
+            yield wanted
         position = keys[-1] + b"\0"
         done += len(keys)
         if progress is not None:

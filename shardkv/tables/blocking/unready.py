@@ -10,6 +10,7 @@ from shardkv.tables.blocking.definitions import DefinitionCopy
 from shardkv.tables.checks import unique_violation
 from shardkv.tables.definition import IndexDefinition, is_exclusive
 from shardkv.tables.schema import TableSchema
+from shardkv.wire.checks import next_prefix
 
 Replacement = tuple[bytes, bytes | None, bytes]
 """The id of a record, its old JSON if it has one, and its new JSON."""
@@ -50,12 +51,15 @@ def unfilled_holder(
     tx.get_many([value for value in taken if len(value) <= limit])
     replaced = {record_id for record_id, _, _ in puts}
     filled = store.get(keys.progress(name))
-    for key, data in store.scan(keys.prefix + filled if filled else keys.records[0], keys.records[1]):
-        holder = key.removeprefix(keys.prefix)
-        for value in taken.keys() & _values_of(table, name, index, holder, data):
-            is_other = holder not in replaced and table.records_among([key])
-            if is_other and value in _values_of(table, name, index, holder, tx.get(key)):
-                return taken[value], holder
+    unfilled = keys.prefix + filled if filled else keys.records[0]
+    for prefix in sorted({keys.prefix + table.declared.id_start_for(index, each) for each in taken.values()}):
+        stop = next_prefix(prefix) or b""
+        for key, data in store.scan(min(max(prefix, unfilled), stop), stop):
+            holder = key.removeprefix(keys.prefix)
+            for value in taken.keys() & _values_of(table, name, index, holder, data):
+                is_other = holder not in replaced and table.records_among([key])
+                if is_other and value in _values_of(table, name, index, holder, tx.get(key)):
+                    return taken[value], holder
     return None
 
 

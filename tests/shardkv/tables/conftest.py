@@ -1,11 +1,24 @@
 import pytest
 
+from shardkv.tables.aio import inserts as async_inserts
+from shardkv.tables.blocking import inserts
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in, parametrize_form
 
 
 def pytest_generate_tests(metafunc):
+    """The battery also runs each test of a store with clients that always guess that their records are new."""
     parametrize_form(metafunc, ["engine"])
+    if {"engine", "options"} & {*metafunc.fixturenames}:
+        forced = pytest.param(True, id="guessing", marks=pytest.mark.long)
+        metafunc.parametrize("always_guesses", [pytest.param(False, id=pytest.HIDDEN_PARAM), forced], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def always_guesses(request, monkeypatch):
+    if getattr(request, "param", False):
+        for module in (inserts, async_inserts):
+            monkeypatch.setattr(module, "NEW_RECORDS_MIN", 0)
 
 
 @pytest.fixture

@@ -111,6 +111,19 @@ def test_verify(db, items, command):
     assert [command(*words).code for words in (("verify", "items"), ("query", "items"))] == [1, 1]
 
 
+def test_verify_and_export_take_leading_values_of_the_key(db, items, command, tmp_path):
+    db.delete("items:!code:007#")
+    db.put("items:north%20east#a1#", "[]")
+    assert command("verify", "items", "south").text == "Checked 1 record. Found 0 problems.\n"
+    assert [command("verify", "items", *key).code for key in (["north"], ["north", 2], ["north", "x"])] == [1, 0, 2]
+    assert ids(command("export", "items", "north", "-")) == [-1, 2]
+    assert command("export", "items", "north", 2, file := tmp_path / "one.csv").err == "Exported 1 record.\n"
+    assert "no record with these values" in command("export", "items", "west", file).err
+    assert "takes at most 2 values" in command("export", "items", "north", 2, 3, file).err
+    assert items.delete_range("north") == 2 and command("import", "items", file).code == 0
+    assert [*items.scan("north")] == [STORED[1]]
+
+
 @pytest.mark.parametrize("name", ["items.jsonl", "items.csv.gz"])
 def test_an_export_is_imported(db, items, command, tmp_path, name):
     db.put("items:1000", "of another program")

@@ -65,6 +65,8 @@ TABLE_CALLS = {
     "table.update": lambda s: s.orders.update(1, due=30),
     "take a code": lambda s: s.orders.update(1, code="new"),
     "table.delete": lambda s: s.orders.delete(1),
+    "table.delete_many": lambda s: s.orders.delete_many([1, 7]),
+    "table.delete_range": lambda s: s.orders.delete_range(stop=8),
     "index.get": lambda s: s.orders.index("by_code").get("c1"),
     "index.count": lambda s: s.orders.index("by_state").count("open"),
     "table.scan": lambda s: s.orders.index("by_state").scan("open"),

@@ -1,6 +1,6 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables.aio import agreement, bulk, definitions, note_feed, notes, upgrade, writes
+from shardkv.tables.aio import agreement, bulk, definitions, inserts, note_feed, notes, upgrade, writes
 from shardkv.tables.aio.entries import AsyncTableEntries as Entries
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
 from shardkv_node.reads.target_reads import TargetReader
@@ -11,6 +11,7 @@ SLOW, FROZEN = "transaction_outlasts_the_adding_of_an_index", "everything_freeze
 MIGRATED, VALIDATED = "records_are_migrated_while_older_code_writes", "index_is_read_with_a_new_validator"
 DEPLOYED = "validator_is_deployed_while_older_code_writes"
 UNREADY = "unique_index_is_declared_before_it_is_added"
+INSERTED = "records_are_inserted_while_an_index_is_added"
 _NO_GUARD = definitions.definition_for_writes, "tx._layers.required_versions[guard] = version", "pass"
 
 TABLE_REMOVALS = {
@@ -24,7 +25,7 @@ TABLE_REMOVALS = {
     "table/fenced-targets": (
         "index_is_read_after_it_was_dropped",
         "hides a record",
-        (TargetReader.targets_of, "if follow.guards and", "if False and"),
+        (TargetReader.add_targets, "if follow.guards else", "if False else"),
     ),
     "table/locked-targets": (
         "index_is_read_while_commits_are_finished_late",
@@ -33,6 +34,8 @@ TABLE_REMOVALS = {
     ),
     "table/together": (ADDED, "stale entries", (writes._put_record, "pending.update(dict.fromkeys(deleted))", "pass")),
     "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),
+    "table/insert": (INSERTED, "duplicates", (inserts._insert, "=conditions,", "={guard: version},")),
+    "table/insert-fence": (INSERTED, "by_rank lacks", (inserts._insert, "conditions[guard] = version", "pass")),
     "table/unready": (UNREADY, "duplicates", (writes._require_unique, "in plan.unenforced:", "in ():")),
     "table/unready-fill": (UNREADY, "duplicates", (writes._require_unique, "in plan.unfilled:", "in ():")),
     "table/expiry": (ADDED, "The index", (writes._put_record, "put.keep_ttl or ttl_s == old_ttl_s == inf", "True")),

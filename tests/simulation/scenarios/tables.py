@@ -10,6 +10,7 @@ from pydantic import AliasChoices, BaseModel, Field
 
 from shardkv import InvalidRecord, Table, TableMismatch, UniqueViolation, errors
 from shardkv.tables.aio import agreement, note_feed
+from shardkv.tables.aio.inserts import NEW_RECORDS_MIN
 from tests.simulation.story import Story
 from tests.simulation.workloads.programs import Program
 from tests.simulation.workloads.tables import Item, RankedItem, TableUsers
@@ -54,6 +55,26 @@ def index_is_added_while_older_code_writes():
         await asyncio.sleep(5)
 
     return _play(script, size=8)
+
+
+def records_are_inserted_while_an_index_is_added():
+    """Two programs put only new records, and so read nothing. Both try to take the same codes."""
+
+    async def script(users, table):
+        async def insert(owner):
+            items = Program(is_blocking=False).db.table(users.older)
+            await items.put_many([Item(owner, number, "new", None) for number in range(NEW_RECORDS_MIN)])
+            for number in range(NEW_RECORDS_MIN, 70):
+                with suppress(UniqueViolation):
+                    await items.put(Item(owner, number, "new", f"code-{number}" if number % 20 == 0 else None))
+                await asyncio.sleep(0.02)
+
+        inserting = asyncio.gather(insert("dan"), insert("eve"))
+        await asyncio.sleep(0.4)
+        await table.add_index("by_rank")
+        await inserting
+
+    return _play(script, size=1, has_writers=False)
 
 
 def unique_index_is_declared_before_it_is_added():

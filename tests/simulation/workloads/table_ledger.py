@@ -9,6 +9,7 @@ from itertools import count
 from math import inf
 
 from shardkv import Table, errors
+from shardkv.tables.aio.inserts import NEW_RECORDS_MIN
 from tests.simulation.workloads.queue_rounds import result_of, unwrapped
 from tests.simulation.workloads.rows import PRECISION_S, require
 from tests.simulation.workloads.solo import Solo, equal, refused
@@ -132,6 +133,9 @@ class TableLedger(Solo):
             self._update,
             self._update,
             self._delete,
+            self._delete_many,
+            self._delete_range,
+            self._insert_and_erase,
             self._transact,
         ]
         reads = [self._get, self._get_by_code, self._scan, self._scan, self._count, *[self._read_pages] * 3]
@@ -225,6 +229,43 @@ class TableLedger(Solo):
         equal(await (table or self._table).delete(*key), key in self._orders, f"The delete of {key}")
         self._orders.pop(key, None)
 
+    async def _delete_many(self, table=None):
+        keys = [self._key() for _ in range(rng.randrange(4))]
+        equal(await (table or self._table).delete_many(keys), len(self._orders.keys() & keys), f"The delete of {keys}")
+        self._orders = {key: order for key, order in self._orders.items() if key not in keys}
+
+    async def _delete_range(self, table=None, query=None):
+        query, started_at = query or _Query(""), scheduler.peek()
+        if not query.values and query.bounds.keys() <= {"prefix"} and not query.bounds.get("prefix"):
+            with refused(errors.InvalidArgument, f"The delete of {query}", is_due=True):
+                await (table or self._table).delete_range(**query.bounds)
+            return
+        keys = [*map(_key_of, query.result(self._orders.values()))]
+        with self.cluster.copies.drop_may_be_refused():
+            deleted = await (table or self._table).delete_range(*query.values, **query.bounds)
+            if self.cluster.progress.is_calm(started_at):
+                equal(deleted, len(keys), f"The number of deleted records of {query}")
+            self._orders = {key: order for key, order in self._orders.items() if key not in keys}
+            return
+        if table is None:  # it may have deleted some
+            await self.start_over()
+
+    async def _insert_and_erase(self):
+        """After this many new records, the client guesses that the next ones are new too, rightly or not."""
+        customer, started_at = f"new {next(self._numbers)}", scheduler.peek()
+        orders = [replace(self._new_order(), customer=customer, number=n, code=None) for n in range(NEW_RECORDS_MIN)]
+        await self._table.put_many(orders)
+        for order in orders:
+            self._store(order, started_at)
+        for step in rng.choices([self._put, self._put, self._put_many, self._load], k=3):
+            await step()
+        report = await self._table.verify(customer)
+        stored = sum(key[0] == customer for key in self._orders)
+        equal((report.problems, report.records), ([], stored), f"The report of `verify` for {customer!r}")
+        query = _Query("")
+        query.values, query.bounds = [customer], {}
+        await self._delete_range(query=query)
+
     async def _transact(self):
         before, started_at = (self._orders, self._expiries), scheduler.peek()
 
@@ -236,6 +277,8 @@ class TableLedger(Solo):
                 self._put_many,
                 self._update,
                 self._delete,
+                self._delete_many,
+                self._delete_range,
                 self._get,
                 self._scan,
                 self._count,
@@ -375,7 +418,9 @@ class TableLedger(Solo):
             return
         (key, value, _), kind = rng.choice(entries), rng.choice(["missing", "ttl"])
         await (self.db.delete(key) if kind == "missing" else self.db.put(key, value, ttl=2000))
-        report = await self._table.verify(repair=rng.random() < 0.5)
+        stored = json.loads(await self.db.get(f"{self._name}:".encode() + value))
+        leading = [stored["customer"], stored["number"]][: rng.randrange(3)]
+        report = await self._table.verify(*leading, repair=rng.random() < 0.5)
         equal([each.kind for each in report.problems], [kind], f"What `verify` finds after the damage of {key}")
         if not report.repaired:
             require(not report.ok, "`verify` is content with a damaged index.")

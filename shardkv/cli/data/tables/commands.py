@@ -42,6 +42,7 @@ from shardkv.importing.descriptions import DELIMITER_OF
 from shardkv.importing.reader import FORMATS
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 lazy from shardkv.cli.data.importing.files import show_counts, shown, store_files
+lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.importing.records import CellOptions, RecordRules, known_fields
 lazy from shardkv.tables.reports import TableProgress
 
@@ -185,16 +186,11 @@ def query(
         stored = stored_table(db, name)
         reader = db.table(stored) if index is None else db.table(stored).index(index)
         fields = stored.definition.key if index is None else stored.definition.indexes[index].fields
-        if len(values) > len(fields):
-            names = ", ".join(field.describe() for field in fields)
-            raise click.UsageError(
-                f"This query takes at most {counted(len(fields), 'value')} ({names}), but got {len(values)}."
-            )
         if len(values) == len(fields) and any(bound is not None for bound in bounds.values()):
             raise click.UsageError(
                 "--start, --stop and --prefix apply to the field after the values, and none is left."
             )
-        leading = _parsed(values, fields, null)
+        leading = _leading(values, fields, null)
         for bound in ("start", "stop"):
             if bounds[bound] is not None:
                 [bounds[bound]] = _parsed([bounds[bound]], fields[len(values) :])
@@ -210,6 +206,16 @@ def query(
     return FAILED if invalid else 0
 
 
+def _leading(texts: Sequence[str], fields: Sequence[KeyField], null: str | None = None) -> list[Any]:
+    """Convert the arguments for the leading fields of the key or of an index."""
+    if len(texts) > len(fields):
+        names = ", ".join(field.describe() for field in fields)
+        raise click.UsageError(
+            f"This query takes at most {counted(len(fields), 'value')} ({names}), but got {len(texts)}."
+        )
+    return _parsed(texts, fields, null)
+
+
 def _parsed(texts: Sequence[str], fields: Sequence[KeyField], null: str | None = None) -> list[Any]:
     """Convert arguments. Those beyond the fields stay as they are, for the table to refuse."""
     values: list[Any] = [*texts]
@@ -223,17 +229,22 @@ def _parsed(texts: Sequence[str], fields: Sequence[KeyField], null: str | None =
 
 @table.command("verify", short_help="Compare the indexes of a table with its records.")
 @click.argument("name")
+@_values
 @click.option("--repair", is_flag=True, help="Write missing entries, and delete wrong ones. Records never change.")
+@key_options
 @json_option()
 @with_target
-def verify(target: ClientOptions, name: str, *, repair: bool) -> int:
+def verify(target: ClientOptions, name: str, values: tuple[str, ...], *, repair: bool) -> int:
     """Compare the indexes of a table with its records, while programs write. Exits with 1 if a problem remains.
+
+    With VALUEs, it checks only the records that have them in the leading fields of their key.
 
     Only `verify` in the application also finds the records that its type rejects, or reads differently.
 
     \b
     Example:
       shardkv table verify orders --repair
+      shardkv table verify orders ann
     """
 
     def on_step(step: TableProgress) -> None:
@@ -243,7 +254,8 @@ def verify(target: ClientOptions, name: str, *, repair: bool) -> int:
     if repair:
         announce(target, f"Repairing the table {name} in")
     with target.client() as db, ProgressBar("Verifying", None) as bar:
-        report = db.table(stored_table(db, name)).verify(repair=repair, progress=on_step)
+        stored = stored_table(db, name)
+        report = db.table(stored).verify(*_leading(values, stored.definition.key), repair=repair, progress=on_step)
     problems = [each._asdict() | {"key": printable(each.key)} for each in report.problems]
     lines = [f"{each['kind']}: {each['key']}: {each['message']}" for each in problems]
     lines += [f"The index {index} is being changed, and was not checked." for index in report.unchecked]
@@ -407,6 +419,7 @@ def import_records(
 
 @table.command("export", short_help="Write the records of a table to a CSV, JSON lines or Parquet file.")
 @click.argument("name")
+@_values
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
 @click.option("--format", "form", type=click.Choice(FORMAT_NAMES), help="File format.  [default: by the name of FILE]")
 @click.option(
@@ -416,12 +429,14 @@ def import_records(
 )
 @click.option("--allow-loss", is_flag=True, help="Skip damaged records, and accept an unfinished migration.")
 @snapshot_option
+@key_options
 @json_option("Print the number of records as a JSON object.")
 @with_target
 def export_records(
     target: ClientOptions,
     /,
     name: str,
+    values: tuple[str, ...],
     file: str,
     *,
     form: str | None,
@@ -433,12 +448,13 @@ def export_records(
 
     `table import` of the file gives the same records and expiries. Beside a text file, keep FILE.shardkv-export.
 
-    The export shows one moment, and only you can read the file.
+    With VALUEs, it writes only the records that have them in the leading fields of their key. The export shows one
+    moment, and only you can read the file.
 
     \b
     Example:
       shardkv table export orders orders.csv
-      shardkv table export orders orders.parquet
+      shardkv table export orders ann ann.parquet
       shardkv table export orders - | head
     \f
     # What a file has
@@ -487,8 +503,10 @@ def export_records(
         require_extras(["arrow"])
     with unwinding_on_signals(), target.client() as db:
         despite_overload(db.ping)
+        span = despite_overload(lambda: _span_of(db, name, values)) if values else None
         with export_source(db, os.fsencode(f"{name}:"), snapshot=snapshot) as source:
-            export = TableExport(source, None if source is db else time.time(), name, file, allow_loss=allow_loss)
+            taken_at = None if source is db else time.time()
+            export = TableExport(source, taken_at, name, span, file, allow_loss=allow_loss)
             export.write(form, spreadsheet=spreadsheet is not False)
     if note := export.pipe_note():
         echo(note, err=True)
@@ -497,3 +515,10 @@ def export_records(
     else:
         echo(f"Exported {counted(export.count, 'record')}.", err=True)
     return FAILED if export.skipped and not allow_loss else 0
+
+
+def _span_of(db: Client[bytes], name: str, texts: Sequence[str]) -> tuple[bytes, bytes]:
+    """Return the range of the records with these values in the leading fields of their key."""
+    stored = stored_table(db, name)
+    query = db.table(stored)._key_query(_leading(texts, stored.definition.key))
+    return query.start, query.stop

@@ -33,13 +33,24 @@ lazy from shardkv.contrib.arrow.table_files import has_rows, write_table_file
 
 
 class TableExport:
-    """`taken_at`: see `expiring_pages`. Iterating reads the records, each time from the start."""
+    """Iterating reads the records, each time from the start.
+
+    `taken_at`: see `expiring_pages`. `span`: the range of the records. None: all.
+    """
 
     def __init__(
-        self, source: Client[bytes] | Snapshot[bytes], taken_at: float | None, name: str, file: str, *, allow_loss: bool
+        self,
+        source: Client[bytes] | Snapshot[bytes],
+        taken_at: float | None,
+        name: str,
+        span: tuple[bytes, bytes] | None,
+        file: str,
+        *,
+        allow_loss: bool,
     ) -> None:
         self._source = source
         self._taken_at = taken_at
+        self._span = span
         self._file = file
         self._is_exact = not is_stream(file)
         self._allows_loss = allow_loss
@@ -52,7 +63,7 @@ class TableExport:
 
     def __iter__(self) -> Iterator[RecordPage]:
         self.count = self.skipped = self._expiring = 0
-        start, stop = TableKeys(self._table.name).records
+        start, stop = self._span or TableKeys(self._table.name).records
         pages = expiring_pages(self._source, self._taken_at, start=start, stop=stop)
         for page in record_pages(pages, self._table, self._skip):
             self._bar.show(0, self.count)
@@ -84,8 +95,12 @@ class TableExport:
                     beside.flush()
             is_empty = self._is_exact and not self.count
             if is_empty and has_content(self._file) and (form != "parquet" or has_rows(self._file)):
-                message = f"The table {self._table.name} is empty. {self._file} is not, and was not overwritten."
-                raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
+                name, file = self._table.name, self._file
+                if self._span is None:
+                    message = f"The table {name} is empty. {file} is not, and was not overwritten."
+                    raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
+                message = f"The table {name} has no record with these values. {file} was not overwritten."
+                raise InvalidArgument(message, hint="Check the values, which precede the file, or delete the file.")
 
     def _open_description(self, stack: ExitStack) -> IO[bytes] | None:
         path = description_path(self._file)
