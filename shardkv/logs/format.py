@@ -86,12 +86,6 @@ class LogKeys:
         return conditions
 
 
-def root_of(key: bytes) -> bytes | None:
-    """Return the prefix that a key shares with all others of its log. None: it is not the key of a log."""
-    end = key.find(_AFTER_NAME) if key.startswith(_BEFORE_NAME) else -1
-    return None if end < 0 else key[: end + len(_AFTER_NAME)]
-
-
 def to_position(position: object, argument: str) -> str:
     """Check a position. It may be bytes, as `get` returns a stored one. Raises InvalidArgument."""
     text = position.decode(errors="replace") if isinstance(position, bytes) else position

@@ -218,6 +218,8 @@ class ControlLoop:
         """By node: the range shards that may be large enough to split."""
         newly_large: set[int] = set()
         """Those that no round has seen. They get one at once, and another in case sizes were checked just before."""
+        busy_nodes: set[str] = set()
+        """The nodes with a shard whose split for load may soon be due."""
 
         def on_report(report: NodeReport) -> None:
             controller.on_report(report, steady_ms())
@@ -225,8 +227,11 @@ class ControlLoop:
                 large = {each.shard for each in report.shards if _may_be_split(each)}
                 newly_large.update(large - large_shards.get(report.name, set()))
                 large_shards[report.name] = large
-                if newly_large:
+                is_busy = (report.busy or 0) >= self._view.topology.settings.split_busy_share
+                is_busy = is_busy and any(each.load_middle is not None for each in report.shards)
+                if newly_large or (is_busy and not busy_nodes):
                     self._changed.set()
+                (busy_nodes.add if is_busy else busy_nodes.discard)(report.name)
             if not report.replication.unreachable:
                 missing_peers.discard(report.name)
             elif report.name not in missing_peers:
@@ -247,7 +252,7 @@ class ControlLoop:
                     poll_s = max(poll_s, IDLE_ROUND_S)  # they need no sizes, only the awaited reports
                 if poll_s is not None and topology.gathering.is_gathered:
                     poll_s = min(poll_s, GATHERED_POLL_S)
-                if interval_s is not None and (newly_large or not missing_peers.isdisjoint(topology.members)):
+                if interval_s is not None and (newly_large or (missing_peers | busy_nodes) & {*topology.members}):
                     interval_s = min(interval_s, BUSY_ROUND_S)
                 newly_large.clear()
                 revision, dropped = awaited_report(topology)

@@ -52,6 +52,12 @@ def tag_range(key: bytes) -> tuple[bytes, bytes] | None:
     return key[: close_at + 1], key[:close_at] + b"~"  # "}" + 1
 
 
+def cuts_tag(bound: bytes) -> bool:
+    """Return whether keys that are equal up to the end of their `{tag}` can be on both sides of a bound."""
+    tag = tag_range(bound)
+    return tag is not None and bound != tag[0]
+
+
 def has_one_tag(start: bytes, stop: bytes | None) -> bool:
     """Return whether all keys in [start, stop) have the `{tag}` of `start`, because they share a prefix with it."""
     tag = tag_range(start)

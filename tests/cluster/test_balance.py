@@ -62,7 +62,7 @@ def writing(world, key_at):
 def test_a_busy_shard_is_only_split_if_that_divides_its_requests(tmp_path):
     options = ("--nodes", "2", "--shards", "1", "--durability", "os")
     with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin:
-        admin.change_settings(split_busy_share=0.02, split_busy_ms=10_000)  # a busy machine has little to spare
+        admin.change_settings(split_busy_share=0.02)  # a busy machine has little to spare
         admin.create_keyspace("events", partition="range", shards=1)
         [shard] = admin.shards("events")
 
@@ -78,4 +78,5 @@ def test_a_busy_shard_is_only_split_if_that_divides_its_requests(tmp_path):
         assert not admin.jobs()
         with writing(world, lambda number: b"user:%03d" % random.randrange(1000)):
             until(lambda: len(admin.shards("events")) > 1, timeout_s=60)
-        assert b"user:300" < admin.jobs()[0].asked["at"] < b"user:700"
+            until(lambda: len({shard.node for shard in admin.shards("events")}) == 2, timeout_s=60)
+        assert admin.jobs()[0].asked["by"] == "load" and b"user:3" <= admin.jobs()[0].asked["at"] <= b"user:7"

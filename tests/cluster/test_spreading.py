@@ -8,7 +8,7 @@ from itertools import islice
 
 import pytest
 
-from shardkv import Admin, ConditionFailed
+from shardkv import Admin, ConditionFailed, Table
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.waiting import until
 
@@ -66,7 +66,7 @@ def test_each_node_gets_a_part_of_a_thousand_keys_and_a_table_stays_whole(tmp_pa
 
         admin.create_keyspace("shop", partition="range")
         with world.client(keyspace="shop", timeout=30) as shop:
-            shop.table("orders", Order, key="number").put_many([*map(Order, range(2000))])
+            shop.table(Table("orders", Order, key="number")).put_many([*map(Order, range(2000))])
         db.put_many(rows)
         until(lambda: len(keys_by_node()) == 3, timeout_s=60)
         assert min(keys_by_node().values()) >= 250

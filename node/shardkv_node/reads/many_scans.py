@@ -222,6 +222,8 @@ class ManyScans:
             yield None
         answer = builder.answer()
         answer.is_moment = is_one_step
+        rows = sum(len(page.keys) for page in answer.pages if page is not None)
+        self._ownership.count_scanned([shard for shard, _ in request.shards], rows)
         self._gate.answer_call(opened, answer, tablets, builder.bytes, by_lease=True)
 
     def _mark(self, request: ScanMany, number: int, page: Page) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from heapq import nlargest
 from time import monotonic, thread_time, time_ns
 from typing import Any
 
@@ -20,10 +19,10 @@ from shardkv.base.control_groups import cpu_quota
 from shardkv.base.sizing import SHARED_BYTES_MIN
 from shardkv.control.balance.load_split import LoadSplit
 from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.state.busy_shards import SHARD_SHARE_MIN
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound
-from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
 from shardkv.transport.meter import Meter
 from shardkv.transport.open_request import OpenRequest
@@ -58,15 +57,19 @@ WAIT_MS_MAX = 10_000
 """Maximum time that a request waits until a topology is carried out."""
 MEAN_S = 15.0
 """About how far back the mean load reaches: long enough that a burst moves no shard."""
+BUSY_MEAN_S = 3.0
+"""The same for how busy the node is. The controller waits until that has lasted."""
 SAMPLED_BUSY_MIN = 0.1
-"""Requests are only sampled while the node uses this share of a core, or `split_busy_share` if that is less."""
+"""Requests are only sampled while the node is this busy, or `split_busy_share` if that is less."""
+IDLE_CORE_SHARE = 0.01
+"""A node that uses less of a core does not read its CPU quota."""
 FULL_LOAD_DISK_READS_S = 500
 """Disk reads per second that count as much as a whole core. Far below what an SSD can do: the point is that the cache
 is too small for the reads, while those of the followers are unused."""
 REPORTED_SHARE_MIN = 0.01
 """A keyspace whose scans of all shards take less of a core is left out of the report."""
-JUDGED_SHARDS = 3
-"""The busiest shards, for which the report says whether a split would divide their load."""
+JUDGED_SHARE = 3 / 4
+"""From this share of the load that causes a split, the report says whether one would divide it."""
 
 
 @dataclass(slots=True)
@@ -75,9 +78,10 @@ class _Mean:
 
     rate: float = 0.0
     covered_s: float = 0.0
+    is_brief: bool = False
 
     def add(self, amount: float, seconds: float) -> None:
-        self.covered_s = min(self.covered_s + seconds, max(MEAN_S, seconds))
+        self.covered_s = min(self.covered_s + seconds, max(BUSY_MEAN_S if self.is_brief else MEAN_S, seconds))
         self.rate += (amount - self.rate * seconds) / self.covered_s
 
 
@@ -120,7 +124,7 @@ class ShardReporter:
         self._unmeasured: list[int] = []
         """Shards whose size is still to be measured in this pass."""
         self._stored_bytes: int | None = None
-        self._busy = _Mean(covered_s=MEAN_S)  # the work of starting is no load
+        self._busy = _Mean(covered_s=BUSY_MEAN_S, is_brief=True)  # the work of starting is no load
         self._cpu_s = thread_time()
         self._cpu_at = monotonic()
         self._disk_reads = context.disk.fetcher.pieces
@@ -163,8 +167,9 @@ class ShardReporter:
         now = monotonic()
         cpu_s = thread_time()
         if now > self._cpu_at:
-            self._busy.add(cpu_s - self._cpu_s, now - self._cpu_at)
-            self._measure_load(cpu_s - self._cpu_s, now - self._cpu_at)
+            busy_s = self._busy_seconds(cpu_s - self._cpu_s, now - self._cpu_at)
+            self._busy.add(min(busy_s, now - self._cpu_at), now - self._cpu_at)
+            self._measure_load(busy_s, now - self._cpu_at)
             self._measure_hash_scans(now - self._cpu_at)
         self._cpu_s = cpu_s
         self._cpu_at = now
@@ -174,19 +179,32 @@ class ShardReporter:
         if self._busy.rate < min(SAMPLED_BUSY_MIN, self._context.views.newest.settings.split_busy_share):
             self._sample.stop()
             return
-        for shard in nlargest(JUDGED_SHARDS, self._stats, key=lambda each: self._stats[each].mean_ops.rate):
-            if (keyspace := self._keyspace_of(shard)) is not None:
-                self._load_splits[shard] = self._sample.judge(shard, keyspace.token_of)
+        for shard in self._hot_shards():
+            if (document := self._context.views.newest.shards.get(shard)) is not None:
+                self._load_splits[shard] = self._sample.judge(document, self._store.groups.last_version)
         self._sample.start_round()
 
-    def _measure_load(self, cpu_s: float, seconds: float) -> None:
+    def _hot_shards(self) -> list[int]:
+        settings = self._context.views.newest.settings
+        rates = {shard: stats.mean_ops.rate for shard, stats in self._stats.items()}
+        ops_min: float = settings.split_ops_s
+        if self._busy.rate >= JUDGED_SHARE * settings.split_busy_share:
+            ops_min = min(ops_min, SHARD_SHARE_MIN * sum(rates.values()))
+        return [shard for shard, rate in rates.items() if rate > JUDGED_SHARE * ops_min]
+
+    def _busy_seconds(self, cpu_s: float, seconds: float) -> float:
+        """Return the part of these seconds that the CPU time fills, on a whole core or under a smaller quota."""
+        if cpu_s < IDLE_CORE_SHARE * seconds:
+            return cpu_s
+        # Under a quota, a storage worker takes half of the time. A loop that has no time left must still count as busy.
+        return cpu_s / min(1.0, cpu_quota() / (2 if self._store.jobs.runner.is_working else 1))
+
+    def _measure_load(self, busy_s: float, seconds: float) -> None:
         before, self._disk_reads = self._disk_reads, self._context.disk.fetcher.pieces
         if not self._context.views.newest.settings.gather_primaries:
             self._load, self._mean_load = None, _Mean()
             return
-        # Under a quota, a storage worker takes half of the time. A loop that has no time left must still count as busy.
-        cores = min(1.0, cpu_quota() / (2 if self._store.jobs.runner.is_working else 1))
-        loaded_s = max(cpu_s / cores, (self._disk_reads - before) / FULL_LOAD_DISK_READS_S)
+        loaded_s = max(busy_s, (self._disk_reads - before) / FULL_LOAD_DISK_READS_S)
         self._load = loaded_s / seconds
         self._mean_load.add(loaded_s, seconds)
 
@@ -272,11 +290,6 @@ class ShardReporter:
         if is_old or abs(rows - stats.census_of_rows) > MIDDLE_KEY_CHANGE_MAX * stats.census_of_rows:
             stats.census_at, stats.census_of_rows, stats.census_of_version = now, rows, tablet.last_version
             stats.census = take_census(tablet, self._store.groups.last_version)
-
-    def _keyspace_of(self, shard: int) -> KeyspaceView | None:
-        topology = self._context.views.newest
-        document = topology.shards.get(shard)
-        return topology.keyspaces.get(document.keyspace) if document is not None else None
 
     def answer(self, opened: OpenRequest, request: Call) -> None:
         """Answer a STATUS request that has a `ReportRequest`."""

@@ -42,6 +42,10 @@ NODES_PER_MOVE = 2
 """A job has up to one move for this many nodes, so that a large cluster does not take longer to settle."""
 LOAD_WAIT_FACTOR = 3
 """Uneven load must last this many times `balance_after_ms`: unlike uneven size, it often ends by itself."""
+RELIEF_MS = 20_000
+"""For this time after a split for load, load moves without waiting."""
+LOAD_REPORT_MS = 3_000
+"""Time after a move until the new node has measured and reported the load of the shard."""
 DISTURBANCE_GRACE_MS = 10_000
 """Time for which transfers continue in a degraded cluster. After a split, replicas can be behind for a moment."""
 LOPSIDED_GAP = 0.5
@@ -173,6 +177,8 @@ class Balancer:
         recent = [*recent_moves(topology, wall_ms)]
         moves = self._separating_moves(cluster, recent)
         held = {move.shard for move in recent} | _shedding_shards(cluster, wall_ms)
+        if not moves and (relief := self._relieving_moves(cluster, held, wall_ms)):
+            return relief
         moves = moves or self._next_moves(cluster, goals, held, (), _leeway(cluster))
         reasons: set[str] = {move.reason for move in moves}
         if not self._layout.has_searched_all:
@@ -192,6 +198,16 @@ class Balancer:
         if not recent or not self._layout.layout.crowded:
             return []
         return self._next_moves(cluster, ["zone"], _failed_shards(cluster, recent))
+
+    def _relieving_moves(self, cluster: ClusterState, held: set[int], wall_ms: int) -> list[Move]:
+        """The moves for load after a split for load. That has waited already, and is of no use without them."""
+        topology = cluster.topology
+        splits = (job for job in topology.jobs.values() if job.kind == "split" and job.args.get("by") == "load")
+        if not any(job.state == "done" and abs(wall_ms - job.ended_ms) < RELIEF_MS for job in splits):
+            return []
+        if any(job.moves and abs(wall_ms - job.ended_ms) < LOAD_REPORT_MS for job in topology.jobs.values()):
+            return []
+        return self._next_moves(cluster, ["load"], held)
 
     def _has_lasted(self, cluster: ClusterState, reason: str) -> bool:
         wait_ms = cluster.settings.balance_after_ms * (LOAD_WAIT_FACTOR if reason == "load" else 1)

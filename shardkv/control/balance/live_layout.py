@@ -98,6 +98,7 @@ class LiveLayout:
             goals=goals,
             is_busy=is_busy,
             is_urgent={*goals} == {"room"},
+            is_relief={*goals} == {"load"},
             leeway_bytes=leeway_bytes,
             progress=self._progress,
         )

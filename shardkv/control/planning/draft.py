@@ -80,6 +80,8 @@ class PlanDraft:
     """Whether load matters even with few keys per second, as for scans or large values."""
     is_urgent: bool = False
     """Whether a copy may move although another copy of its shard is on an unavailable node."""
+    is_relief: bool = False
+    """Whether load may move although the sizes become uneven. Quiet shards make up for that later."""
     leeway_bytes: Mapping[str, int] = field(default_factory=dict)
     """By keyspace: how far its size on a node rises and falls by itself. Such a difference starts no moves."""
     progress: PlanProgress = field(default_factory=PlanProgress)

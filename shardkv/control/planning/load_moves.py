@@ -106,7 +106,7 @@ def _with_swaps(draft: PlanDraft, shard: ShardLoad, destination: Copyset, target
 
 
 def _is_acceptable(draft: PlanDraft, plan: list[_Relocation], primary: str) -> bool:
-    """Whether these moves relieve the first shard's node, and take no node beyond the slack of its share.
+    """Whether these moves relieve the first shard's node, and keep the sizes as even as the draft requires.
 
     `primary`: the node that then leads the first shard.
     """
@@ -124,7 +124,7 @@ def _is_acceptable(draft: PlanDraft, plan: list[_Relocation], primary: str) -> b
         -gains[busy] > GAIN_MIN * layout.ops[busy]
         and all(_peak(draft, busy, name, gain) for name, gain in gains.items() if gain > GAIN_MIN * layout.ops[busy])
         and all(
-            abs(layout.fill(name, added) - 1) <= max(draft.slack, abs(layout.fill(name) - 1))
+            draft.is_relief or abs(layout.fill(name, added) - 1) <= max(draft.slack, abs(layout.fill(name) - 1))
             for name, added in weights.items()
         )
         and all(draft.has_room(shard, pairs, AMPLE) for shard, pairs in plan)

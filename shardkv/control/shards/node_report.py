@@ -211,7 +211,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     disk_history_bytes: int | None = None
     """Size of its files, as in `Node`."""
     busy: float | None = None
-    """Share of about the last 15 seconds in which its event loop used a core, from 0 to 1."""
+    """Share of the last seconds in which its event loop used a core, or its smaller CPU quota; from 0 to 1."""
     evicted_keys: dict[str, int] = {}
     """By keyspace: the keys that it has evicted since its start."""
     damaged: list[int] = []

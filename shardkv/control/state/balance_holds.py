@@ -64,9 +64,11 @@ def size_splits(topology: Topology) -> Iterator[JobDocument]:
 
 
 def fresh_splits(topology: Topology, wall_ms: int) -> list[JobDocument]:
-    """Return the splits for size within the last `balance_after_ms`. Their halves may have to move, or split again."""
-    window_ms = topology.settings.balance_after_ms
-    return [job for job in size_splits(topology) if job.state == "done" and abs(wall_ms - job.ended_ms) < window_ms]
+    """Return the automatic splits within the last `balance_after_ms`. Their halves may have to move, or split again."""
+    splits = (
+        job for job in topology.jobs.values() if job.kind == "split" and is_automatic(job) and job.state == "done"
+    )
+    return [job for job in splits if abs(wall_ms - job.ended_ms) < topology.settings.balance_after_ms]
 
 
 def recent_moves(topology: Topology, wall_ms: int) -> Iterator[PlannedMove]:

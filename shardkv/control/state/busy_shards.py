@@ -10,14 +10,15 @@ SHARD_SHARE_MIN = 0.4
 """Share of a node's load from which the node is busy *with* a shard. Smaller shards can be moved whole."""
 SHARD_OPS_MIN = 50
 """Keys per second. With fewer, the node is busy with something else, such as its work as a follower."""
-RELIEF_BUSY_MAX = 0.5
-"""Another node can take a half if it is at most this busy, relative to the one that has the shard."""
+RELIEF_BUSY_MAX = 0.6
+"""Another node can take a half if it is at most this busy, relative to the one that has the shard. Above a
+half, so that a node with two of four equal parts is relieved."""
 
 
 class BusyShard(NamedTuple):
     node: str
     busy: float
-    """The share of a core that the node uses."""
+    """The share of a core that the node uses, or of its CPU quota if that is less."""
     report: ShardReport
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from shardkv.base.units import time_text
 from shardkv.control.balance.balance_rest import RestCheck, is_upgrading
-from shardkv.control.balance.load_split import ONE_KEY
+from shardkv.control.balance.load_split import MOVING_KEYS, PASSING, WIDE_CALLS
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
 from shardkv.control.state.cluster_state import ClusterState
@@ -20,7 +20,7 @@ def balance_advice(cluster: ClusterState) -> Iterator[Advice]:
     if _is_undecided(cluster) and _has_much_data(cluster):
         yield _setting_advice()
     for shard in busy_shards(cluster, cluster.settings.split_busy_share):
-        if shard.report.split_obstacle:
+        if shard.report.split_obstacle not in ("", PASSING):
             yield _hot_shard_advice(cluster, shard)
     yield from shard_count_advice(cluster)
 
@@ -78,18 +78,21 @@ def _setting_advice() -> Advice:
 
 def _hot_shard_advice(cluster: ClusterState, busy: BusyShard) -> Advice:
     shard = cluster.topology.shards[busy.report.shard]
-    keyspace = cluster.topology.keyspace_documents.get(shard.keyspace)
-    if busy.report.split_obstacle != ONE_KEY:
-        cause = "its requests are for ascending or descending keys, which would all go to one half"
-        remedy = "Use a hash keyspace for these keys, or start them with something that varies, such as a user id."
-    elif keyspace is not None and keyspace.partition == "hash":
+    to_hash = "Use a hash keyspace"
+    if not isinstance(shard.start, bytes):
         cause = "most of its requests are for one key, or for keys with one {tag}"
         remedy = "Divide the data over several keys or tags, or cache it in the application."
+    elif busy.report.split_obstacle == MOVING_KEYS:
+        cause = "its requests are for ascending or descending keys, which would all go to one half"
+        remedy = f"{to_hash}, or start the keys with something that varies, such as a user id."
+    elif busy.report.split_obstacle == WIDE_CALLS:
+        cause = "most of its calls would need both halves, as the writes of a table with indexes do"
+        remedy = f"{to_hash}, with a {{tag}} on keys that change together, or give such keys one prefix."
     else:
-        cause = "most of its requests are for one key"
-        remedy = "Divide the value over several keys, or cache it in the application."
+        cause = "most of its requests are for one key, queue, log or {tag}, or for one short range"
+        remedy = "Divide the data over several keys, queues, logs or tags, or cache it in the application."
     return Advice(
-        f"Shard {shard.id} of keyspace {shard.keyspace} keeps node {busy.node} busy ({busy.busy:.0%} of a core), and "
-        f"no split would help: {cause}. `shardkv cluster hot --shard {shard.id}` names its hottest keys and prefixes. "
-        f"{remedy}"
+        f"Shard {shard.id} of keyspace {shard.keyspace} keeps node {busy.node} busy ({busy.busy:.0%} of its CPU time), "
+        f"and no split would help: {cause}. `shardkv cluster hot --shard {shard.id}` names its hottest keys and "
+        f"prefixes. {remedy}"
     )

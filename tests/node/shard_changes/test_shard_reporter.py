@@ -12,10 +12,13 @@ from shardkv_node.shard_changes import shard_reporter
 
 
 @pytest.mark.parametrize(
-    ("split_busy_share", "busy", "is_sampled"),
-    [(0.6, 0.05, False), (0.6, 0.2, True), (0.02, 0.05, True), (0.02, 0.01, False)],
+    ("split_busy_share", "busy", "quota", "is_sampled"),
+    [(0.6, 0.05, 8, False), (0.6, 0.2, 8, True), (0.6, 0.05, 0.2, True), (0.02, 0.05, 8, True), (0.02, 0.01, 8, False)],
 )
-def test_requests_are_sampled_whenever_the_node_may_count_as_busy(monkeypatch, split_busy_share, busy, is_sampled):
+def test_requests_are_sampled_whenever_the_node_may_count_as_busy(
+    monkeypatch, split_busy_share, busy, quota, is_sampled
+):
+    monkeypatch.setattr(shard_reporter, "cpu_quota", lambda: quota)
     now_s = 0.0
     monkeypatch.setattr(shard_reporter, "monotonic", lambda: now_s)
     monkeypatch.setattr(shard_reporter, "thread_time", lambda: busy * now_s)

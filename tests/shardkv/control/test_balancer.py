@@ -5,7 +5,7 @@ import logging
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.balance.load_split import MOVING_KEYS, ONE_KEY
+from shardkv.control.balance.load_split import ONE_KEY, PASSING
 from shardkv.control.controller import Controller
 from shardkv.control.shards.node_report import ReplicationReport, ShardReport
 from shardkv.control.state.balance_holds import is_balancing, pinned_shards
@@ -303,11 +303,11 @@ def keep_busy(world, **fields):
 def test_a_shard_that_keeps_its_node_busy_is_split_where_its_requests_divide():
     world = BalancedWorld()
     keep_busy(world, load_middle=1234)
-    world.tick(29, step_ms=10_000)
+    world.tick(9, step_ms=1000)
     assert not [job for job in world.jobs if job.kind == "split"]
-    world.tick(4, step_ms=10_000)
+    world.tick(4, step_ms=1000)
     [job] = [job for job in world.jobs if job.kind == "split"]
-    assert (job.args["by"], job.args["at"]) == ("load", 1234) and "90% of a core" in job.args["reason"]
+    assert (job.args["by"], job.args["at"]) == ("load", 1234) and "90% of its CPU time" in job.args["reason"]
 
 
 def test_no_shard_is_split_if_all_nodes_are_busy():
@@ -318,10 +318,16 @@ def test_no_shard_is_split_if_all_nodes_are_busy():
     assert not [job for job in world.jobs if job.kind == "split"]
 
 
-@pytest.mark.parametrize(("obstacle", "remedy"), [(ONE_KEY, "several keys"), (MOVING_KEYS, "hash keyspace")])
-def test_where_no_split_helps_the_status_names_the_shard_and_the_remedy(obstacle, remedy):
+def test_a_passing_load_causes_neither_a_split_nor_advice():
     world = BalancedWorld()
-    shard = keep_busy(world, split_obstacle=obstacle, ops_s=60_000)
+    keep_busy(world, split_obstacle=PASSING, ops_s=60_000)
+    world.tick(5, step_ms=10_000)
+    assert not world.jobs and not [*balance_advice(world.state())]
+
+
+def test_where_no_split_helps_the_status_names_the_shard_and_the_remedy():
+    world, remedy = BalancedWorld(), "several keys or tags"
+    shard = keep_busy(world, split_obstacle=ONE_KEY, ops_s=60_000)
     world.tick(40, step_ms=10_000)
     [advice] = balance_advice(world.state())
     assert not world.jobs

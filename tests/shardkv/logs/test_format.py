@@ -1,8 +1,8 @@
 import random
 from itertools import pairwise
 
-from shardkv.logs.format import FIRST_GENERATION, LogKeys, root_of
-from shardkv.topology.tokens import hash_token
+from shardkv.logs.format import FIRST_GENERATION, LogKeys
+from shardkv.topology.tokens import hash_token, tag_range
 
 
 def test_the_keys_of_a_name_share_a_shard_and_a_prefix_that_no_other_name_has():
@@ -14,7 +14,7 @@ def test_the_keys_of_a_name_share_a_shard_and_a_prefix_that_no_other_name_has():
         keys = LogKeys(name)
         own = [keys.prefix_of(FIRST_GENERATION), keys.generation(1), keys.trimmed]
         assert own == sorted(own) and len({*map(hash_token, own)}) == 1
-        [root] = {*map(root_of, own)}
+        [(root, _)] = {*map(tag_range, own)}
         roots.append(root)
     roots.sort()
     assert not any(later.startswith(root) for root, later in pairwise(roots))

@@ -6,7 +6,7 @@ from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries
 from shardkv.transport.guard import Guard
 from shardkv_node.engine.writes import dedupe
-from shardkv_node.shard_changes.request_sample import RequestSample
+from shardkv_node.shard_changes import key_groups
 from shardkv_node.transactions import appends, home
 from shardkv_node.transactions.additions import AddingWrite
 from shardkv_node.transactions.locking import Locker
@@ -82,11 +82,11 @@ BUSY_KEY_REMOVALS = {
     "T54/named": (
         "busy_named_log_is_sampled_for_a_split",
         "would be split at",
-        (RequestSample._observe, "root_of(key) or key", "key"),
+        (key_groups.group_of, "tag_range(key)", "None"),
     ),
     "T54/plain": (
         "busy_log_is_sampled_for_a_split",
         "would be split at",
-        (RequestSample._observe, "is_stand_in(key)", "False"),
+        (key_groups.group_of, "is_stand_in(key)", "False"),
     ),
 }

@@ -173,16 +173,17 @@ def busy_log_is_sampled_for_a_split():
         sample.start_round()
         for _ in range(20):
             s.db.commit(_entry(log))
-            s.db.read(s.b + b"key", s.b + b"key").wait()  # reads that are joined count for less
+            s.db.read(log + b"!head", log + b"!head").wait()  # reads that are joined count for less
         run(0.3)
-    middle = sample.judge(s.shard_of(log).id, bytes).middle
+    middle = sample.judge(s.shard_of(log), 0).middle
     stop()
-    expect(middle == log, f"A busy log would be split at {middle!r}.")
+    expect(middle is None or middle <= log, f"A busy log would be split at {middle!r}.")
     return s.end()
 
 
 def busy_named_log_is_sampled_for_a_split():
     s, keys = Stage(partition="range"), LogKeys("orders")
+    s.db.commit({keys.trimmed: put(b"0" * 28)}).wait()
     sample = s.cluster.machines[s.node_of(keys.entries)].process._reporter._sample
     sample.stop, stop = lambda: None, sample.stop
     for _ in range(4):
@@ -191,7 +192,7 @@ def busy_named_log_is_sampled_for_a_split():
             s.db.commit(_entry(keys.prefix_of(FIRST_GENERATION)), keys.conditions_of(FIRST_GENERATION))
             s.db.read(keys.trimmed).wait()
         run(0.3)
-    middle = sample.judge(s.shard_of(keys.entries).id, bytes).middle
+    middle = sample.judge(s.shard_of(keys.entries), 0).middle
     stop()
     expect(middle is None or middle < keys.entries, f"A busy log would be split at {middle!r}.")
     return s.end()

@@ -2,8 +2,9 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 
-from shardkv import Client, KeyspaceFull
+from shardkv import Client, InvalidArgument, KeyspaceFull, Table
 from shardkv.control.shards.node_steps import parse_label
 from shardkv_node.engine.transfer.outgoing import Outgoing
 from shardkv_node.watch.shedding import Shedding
@@ -57,6 +58,78 @@ def keyspace_spreads_through_faults_and_keeps_its_tags_whole():
         expect(dict(db.scan()) == rows, "The rows have changed.")
     starts = [shard.start for shard in story.cluster.topology.keyspaces["events"].shards]
     expect(not any(start.startswith(b"a:{tag}:") for start in starts), f"A tag was cut: {starts}")
+    return story
+
+
+@dataclass
+class Order:
+    number: int
+
+
+def _small_story(**settings):
+    story = Story(Shape(nodes=3, replicas=1, shards=1), **spreading.SETTINGS | settings)
+    story.slow_down(0.2)
+    story.admin.create_keyspace("events", partition="range")
+    return story
+
+
+def _starts(story):
+    return [shard.start for shard in story.cluster.topology.keyspaces["events"].shards]
+
+
+def _nodes(story):
+    return len({shard.node for shard in story.cluster.topology.keyspaces["events"].shards})
+
+
+def each_node_gets_a_part_and_a_table_and_a_log_stay_whole():
+    story = _small_story(auto_split=False)
+    spreading.spread_few_keys()
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        db.put_many({f"{letter}{number}": "" for letter in "az" for number in range(15)})
+        db.table(Table("orders", Order, key="number")).put_many([*map(Order, range(120))])
+        db.transact(lambda tx: [tx.append("log:", "entry") for _ in range(100)])
+        run(2)
+        story.admin.change_settings(auto_split=True)
+        _strike(story.faults, story.cluster)
+        run(30, lambda: len(_starts(story)) == _nodes(story) == 3)
+        for group in b"orders:", b"log:":
+            is_cut = any(start.startswith(group) and start != group for start in _starts(story))
+            expect(not is_cut, f"The keys under {group} were cut: {_starts(story)}")
+        expect(_nodes(story) == 3, "A node has no part.")
+        db.append("log:", "next")
+    return story
+
+
+def _keep_reading(db, keys, seconds, condition):
+    for _ in range(50 * seconds):
+        db.get(rng.choice(keys))
+        if run(0.02, condition):
+            return
+
+
+def busy_shard_is_shared_through_faults_and_its_queue_stays_whole():
+    story = _small_story(**spreading.split_for_load())
+    keys = [b"%s%02d" % (prefix, number) for prefix in (b"a", b"q:{mail}:a", b"q:{mail}:b") for number in range(15)]
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        db.put_many(dict.fromkeys(keys, b"value"))
+        _keep_reading(db, keys, 2, lambda: False)
+        _strike(story.faults, story.cluster)
+        _keep_reading(db, keys, 25, lambda: _nodes(story) > 1)
+        expect(not any(start.startswith(b"q:{mail}:") for start in _starts(story)), f"A tag was cut: {_starts(story)}")
+        expect(len(_starts(story)) > 1 and _nodes(story) > 1, "The busy shard stays on one node.")
+        expect([*dict(db.scan())] == keys, "The rows have changed.")
+    return story
+
+
+def missing_keys_in_the_end_of_a_log_are_often_read():
+    story = _small_story(**spreading.split_for_load())
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        db.append("log:", "first")
+        _keep_reading(db, [b"log:reader:%02d" % number for number in range(40)], 8, lambda: len(_starts(story)) > 1)
+        try:
+            db.append("log:", "second")
+        except InvalidArgument as error:
+            expect(False, f"The log is blocked: {error}")
     return story
 
 

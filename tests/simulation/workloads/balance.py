@@ -5,6 +5,7 @@ The check does not ask the planner. It tries every single move of a copy, and fa
 
 from collections import Counter
 
+from shardkv.base import sizing
 from shardkv.control.planning import draft
 from shardkv.control.planning.size_moves import CRUMB_PART, EMPTY_BYTES
 from shardkv.control.state import busy_shards
@@ -50,7 +51,7 @@ def count_load():
     note("LOAD counts")
     draft.NODE_OPS_MIN = 20
     busy_shards.SHARD_OPS_MIN = 10
-    shard_reporter.MEAN_S = 1.5
+    shard_reporter.MEAN_S = shard_reporter.BUSY_MEAN_S = 1.5
     Balance.cpu_s_per_request = 0.02
 
 
@@ -120,6 +121,13 @@ class Balance:
     def _holders(self):
         return {shard.id: shard.holders for shard in self._cluster.topology.shards.values()}
 
+    def _is_due_part(self, shard, node):
+        """Whether a node needs its copy of a shard to have its part of a range keyspace."""
+        machines, shards = self._cluster.machines, self._cluster.topology.keyspaces[shard.keyspace].shards
+        keys = {each.id: machines[each.node].process._reporter._describe(each.id).keys for each in shards}
+        held = [each.id for each in shards if node in each.holders and sizing.is_part(keys[each.id])]
+        return 2 * sum(keys.values()) >= sizing.SPREAD_KEYS and shard.id in held and len(held) <= len(shard.replicas)
+
     def _misplaced(self):
         """Yield a description of each move that would plainly improve the placement."""
         machines = self._cluster.machines
@@ -158,6 +166,8 @@ class Balance:
                         fair = sum(of_keyspace[shard.keyspace, name] for name in rivals) / sum(map(size.get, rivals))
                         many, few = (of_keyspace[shard.keyspace, name] / size[name] for name in (source, target))
                         if not many > fair > few or weight * held[source] < CRUMB_PART * stored[source]:
+                            continue
+                        if self._is_due_part(shard, source):
                             continue
                         if stays_full and (stored[target] + weight) / size[target] <= mean:
                             yield f"{move}, which evens out the share of their disks"

@@ -1,0 +1,50 @@
+"""Scans count as load, and show where it divides."""
+
+import random
+
+import pytest
+
+from shardkv.control.balance.load_split import ONE_KEY, PASSING, LoadSplit
+from shardkv.topology.documents import ShardDocument
+from shardkv.transport.meter import Meter
+from shardkv.wire.frames import Answer, Call
+from shardkv.wire.messages import Op, Page, ScanRequest, raw
+from shardkv_node.ownership import Ownership
+from shardkv_node.shard_changes.request_sample import ROUNDS, RequestSample
+
+
+def judge_scans(prefix_at, rounds=ROUNDS, start=b""):
+    meter = Meter(str)
+    sample = RequestSample(meter)
+    for _ in range(rounds):
+        sample.start_round()
+        while meter.observer is not None:
+            prefix = prefix_at()
+            scan = ScanRequest(prefix, None, False, False, 20, 1000, [(1, 1)])
+            page = Page([b"%s%02d" % (prefix, row) for row in range(20)], None, None, [1])
+            meter.observer(Call(1, 0, 0, None, Op.SCAN, raw(scan)), Answer(1, 0, page))
+    return sample.judge(ShardDocument(1, "shop", start, None, 1, "n1"), 0)
+
+
+def test_short_scans_are_divided_between_their_prefixes():
+    rng = random.Random(1)
+    assert judge_scans(lambda: b"user:%d:order:" % rng.randrange(10, 20)).middle in (b"user:15", b"user:16")
+
+
+@pytest.mark.parametrize(("rounds", "obstacle"), [(ROUNDS // 2, PASSING), (ROUNDS, ONE_KEY)])
+def test_scans_of_one_queue_are_an_obstacle_once_they_last(rounds, obstacle):
+    rng = random.Random(1)
+    assert judge_scans(lambda: b"queue:{mail}:%d:" % rng.randrange(100), rounds) == LoadSplit(obstacle=obstacle)
+
+
+def test_a_scan_does_not_count_for_the_next_shard_that_it_names():
+    assert judge_scans(lambda: b"a:", start=b"b") == LoadSplit()
+
+
+def test_the_rows_of_a_scan_count_for_its_shards():
+    ownership = Ownership("node-1")
+    for shard in 1, 2:
+        ownership.serve(shard, 1, tablet=shard)
+    ownership.count_scanned([1], 1000)
+    ownership.count_scanned([1, 2], 1000)
+    assert ownership.request_counts() == {1: (1, 150), 2: (2, 50)}
