@@ -71,7 +71,7 @@ def test_each_node_gets_a_part_of_a_thousand_keys_and_a_table_stays_whole(tmp_pa
         until(lambda: len(keys_by_node()) == 3, timeout_s=60)
         assert min(keys_by_node().values()) >= 250
         world.run("cluster", "add-node")
-        assert keys_by_node()["node-4"] >= 150
+        assert keys_by_node()["node-4"] >= 150 and not admin.rebalance(dry_run=True).splits
         assert dict(db.scan()) == rows and len(admin.shards("shop")) == 1
 
 

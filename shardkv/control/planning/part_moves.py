@@ -19,7 +19,8 @@ def give_parts(draft: PlanDraft) -> None:
             continue
         fair_keys = layout.keys[keyspace] / (len(layout.shares) or 1)
         movable = [shard for shard in shards if shard.is_small_part and draft.is_free(shard.shard)]
-        for shard in sorted(movable, key=lambda each: (abs(each.keys - fair_keys), each.shard)):
+        spare = {each.shard: max(map(held.__getitem__, each.holders)) for each in movable}
+        for shard in sorted(movable, key=lambda each: (-spare[each.shard], abs(each.keys - fair_keys), each.shard)):
             if draft.is_over:
                 return
             _give(draft, shard)

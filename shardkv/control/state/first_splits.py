@@ -4,7 +4,7 @@ Invariant: without a command, a keyspace gets at most one such split for each fu
 So an idle keyspace causes no further jobs.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from shardkv.base import sizing
@@ -19,24 +19,22 @@ SHARED_PARTS = 2
 """The parts for each node into which a command cuts a keyspace. With one, a new node would get half of its share."""
 
 
-def first_splits(
-    cluster: ClusterState, limits: SizeLimits, nodes: int, overfull: Collection[str] = ()
-) -> Iterator[dict[str, Any]]:
+def first_splits(cluster: ClusterState, limits: SizeLimits, nodes: int, *, is_shared: bool) -> Iterator[dict[str, Any]]:
     """Yield the arguments of a job for each shard that must be split to give `nodes` nodes a part of its keyspace.
 
-    These shards may be in a job already. `overfull`: the nodes that a command wants to relieve.
+    These shards may be in a job already. `is_shared`: whether a command is about to even out the nodes.
     """
     views = [view for view in cluster.topology.keyspaces.values() if view.partition == "range"]
     if nodes < 2 or not limits.splits_early or sum(len(view.shards) for view in views) >= RANGE_SHARDS_MAX * nodes:
         return
     for view in views:
         allowed = _spread_shards(cluster, view.name, nodes) - len(view.shards)
-        if (allowed > 0 or overfull) and limits.keys_of(view.name) >= sizing.SPREAD_KEYS:
-            yield from _splits_of(cluster, limits, view, nodes, allowed, overfull)
+        if (allowed > 0 or is_shared) and limits.keys_of(view.name) >= sizing.SPREAD_KEYS:
+            yield from _splits_of(cluster, limits, view, nodes, allowed, is_shared=is_shared)
 
 
 def _splits_of(
-    cluster: ClusterState, limits: SizeLimits, view: KeyspaceView, nodes: int, allowed: int, overfull: Collection[str]
+    cluster: ClusterState, limits: SizeLimits, view: KeyspaceView, nodes: int, allowed: int, *, is_shared: bool
 ) -> Iterator[dict[str, Any]]:
     reports = sorted(map(cluster.measurement_of, view.shards), key=lambda each: (-each.keys, each.shard))
     if any(report.stored_bytes is None for report in reports):  # not measured yet
@@ -45,10 +43,9 @@ def _splits_of(
     missing = min(allowed, nodes - sum(sizing.is_part(report.keys) for report in reports))
     divisible = [(report, report.part_bounds) for report in reports if report.part_bounds is not None]
     for rank, (report, (third, half)) in enumerate(divisible):
-        holders = cluster.topology.shards[report.shard].holders
-        is_shared = any(name in overfull for name in holders) and report.bytes >= limits.node_part_bytes
-        parts = round(report.keys * nodes * (SHARED_PARTS if is_shared else 1) / total)
-        is_due = (is_shared or rank < missing) if parts > 1 else rank == 0 < missing
+        is_coarse = is_shared and report.bytes >= limits.node_part_bytes
+        parts = round(report.keys * nodes * (SHARED_PARTS if is_coarse else 1) / total)
+        is_due = (is_coarse or rank < missing) if parts > 1 else rank == 0 < missing
         if is_due:
             reason = f"Keyspace {view.name} has about {total:,} keys, so each of {nodes} nodes gets a part."
             at = third if parts > 1 and parts % 2 else half

@@ -72,7 +72,8 @@ def due_first_splits(
     if not cluster.settings.auto_split or not any(report.part_bounds for report in reports):
         return
     topology, busy = cluster.topology, None
-    for args in first_splits(cluster, limits, len(nodes), _overfull_nodes(cluster, nodes) if is_command else ()):
+    is_shared = is_command and bool(_overfull_nodes(cluster, nodes))
+    for args in first_splits(cluster, limits, len(nodes), is_shared=is_shared):
         if busy is None:
             busy = reserved_shards(cluster, wall_ms) | {move.shard for move in cluster.pending_moves()}
         shard = topology.shards[args["shard"]]

@@ -15,7 +15,7 @@ from tests.shardkv.control.replica_world import ReplicaWorld
 class SpreadWorld(ReplicaWorld):
     """A cluster with the settings of a new one, and an empty keyspace `default`. All rows have one size."""
 
-    def __init__(self, nodes=3, *, replicas=1, row_bytes=MIB // 4, **settings):
+    def __init__(self, nodes=3, *, replicas=1, row_bytes=MIB // 4, hash_shards=16, **settings):
         self.row_bytes, self.replicas = row_bytes, replicas
         self.keys = defaultdict(list)
         """By keyspace, in order."""
@@ -23,7 +23,7 @@ class SpreadWorld(ReplicaWorld):
         """By keyspace: the keys of the last write, and whether they expire."""
         self.moved_bytes = 0
         self.hash_shard_bytes = 0
-        super().__init__([f"h{number}" for number in range(nodes)], shards=16, replicas=replicas)
+        super().__init__([f"h{number}" for number in range(nodes)], shards=hash_shards, replicas=replicas)
         self.ask("change_settings", changed={"auto_balance": True, "split_node_parts": SPLIT_NODE_PARTS} | settings)
 
     def create(self, name="events", **shape):

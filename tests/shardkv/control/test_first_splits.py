@@ -69,6 +69,15 @@ def test_new_nodes_get_their_share(nodes, added, auto_balance):
     assert_stays_idle(world)
 
 
+def test_after_a_new_node_a_rebalance_has_nothing_to_do():
+    world = SpreadWorld(3, row_bytes=10, hash_shards=1)
+    world.create()
+    world.write([b"city:%06d" % number for number in range(1000)])
+    world.tick(20)
+    world.add_nodes(1)
+    assert not world.preview().splits and min(world.fills("events").values()) >= 0.85
+
+
 def test_a_rebalance_shares_a_keyspace_that_has_grown_at_one_end():
     world = loaded(1000)
     world.tick(20)
