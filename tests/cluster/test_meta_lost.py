@@ -14,6 +14,7 @@ from tests.worlds.waiting import until
 def test_all_data_is_there_after_a_rebuild_that_follows_a_kill(tmp_path: Path) -> None:
     with cluster_world(tmp_path, "--nodes", "2", "--partition", "range", "--shards", "4") as world:
         rows = {b"%05d" % number: b"%d" % number for number in range(2000)}
+        world.run("cluster", "settings", "auto_split=false")  # the commands name their shards
         with world.client(timeout=30) as db:
             db.put_many(rows)
             for command in (

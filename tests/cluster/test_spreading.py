@@ -91,7 +91,9 @@ def test_descending_keys_continue_in_an_empty_shard_on_another_node(tmp_path):
     options = "--nodes", "2", "--partition", "range"
     with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin, world.client(timeout=30) as db:
         keys = (b"event:%05d" % number for number in range(99_999, 0, -1))
+        admin.change_settings(auto_split=False)  # a first split would leave no shard large enough
         load(admin, db, [*islice(keys, 3500)])
+        admin.change_settings(auto_split=True)
 
         def has_moved_tail():
             db.put(next(keys), "small")  # an idle shard has no newest keys
