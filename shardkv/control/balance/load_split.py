@@ -92,7 +92,7 @@ def find_load_split(older: Sequence[SampledCall], newer: Sequence[SampledCall]) 
 
 def _load_of(calls: Sequence[SampledCall]) -> _Spans:
     """Return a span for each token: the token itself, or all of a call that is whole."""
-    spans = []
+    spans: list[tuple[Any, Any]] = []
     for tokens, _, is_whole, _ in calls:
         spans += [(min(tokens), max(tokens))] * len(tokens) if is_whole else zip(tokens, tokens, strict=True)
     return _Spans(spans)
