@@ -206,7 +206,9 @@ def test_the_largest_values(redis):
 @pytest.mark.long
 def test_more_keys_than_a_frame_holds(redis):
     keys = range(100_001)
-    assert redis("MSET", *(key for key in keys for _ in range(2))) == "+OK"
+    pairs = [key for key in keys for _ in range(2)]
+    assert "limit is 100000" in redis("MSET", *pairs) and redis("DBSIZE") == 0
+    assert redis("MSET", *pairs[:2]) == redis("MSET", *pairs[2:]) == "+OK"
     assert redis("MGET", *keys) == [b"%d" % key for key in keys]
     assert "Use SCAN" in redis("KEYS *")
     assert redis("DEL", *keys) == len(keys)
