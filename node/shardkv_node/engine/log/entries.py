@@ -10,16 +10,29 @@ reserved. Add new fields at the end, with a default.
 The log contains results, not requests: conditions, increments and TTLs are resolved first, so a replay decides nothing.
 All writes therefore have the same form, and the writes of a group share one entry that stores their rows column by
 column. The result of a write with a write id is a row of a hidden tablet (writes/dedupe.py) in the same group.
+
+A row of the kind COPIED is a put from another tablet. Its value starts with the version that it had there, as a
+little-endian u64, and it expires if it has an expiry. `versions` only orders it in the log: see `as_stored`.
 """
 
 from collections.abc import Mapping, Sequence
 from itertools import chain, compress, groupby
+from operator import add
 from typing import cast
 
 import msgspec
 from msgspec.structs import astuple, replace
 
-from shardkv_node.engine.rows.columns import expand_kinds, expand_u64, join_column, make_version, pack_u64
+from shardkv_node.engine.rows.columns import (
+    COPIED,
+    PUT,
+    PUT_EXPIRING,
+    expand_kinds,
+    expand_u64,
+    join_column,
+    make_version,
+    pack_u64,
+)
 
 ROWS = 9
 """Type of a `RowsEntry`, for code that encodes one as a plain tuple of its fields."""
@@ -69,6 +82,24 @@ def as_rows(entry: Entry) -> RowsEntry:
         return entry
     version = make_version(entry.term, entry.seqno)
     return RowsEntry(entry.tablet, version, entry.keys, entry.kinds, entry.expiries, entry.values)
+
+
+def copied_values(values: Sequence[bytes], versions: Sequence[int]) -> list[bytes]:
+    """Return the values of COPIED rows that keep these versions. Version 0 stands for a delete, which has none."""
+    return [*map(add, [each.to_bytes(8, "little") if each else b"" for each in versions], values, strict=True)]
+
+
+def as_stored(rows: RowsEntry) -> RowsEntry:
+    """Return the rows as memtables and tables have them. COPIED ones become puts, so versions may no longer rise."""
+    kinds, n = rows.kinds, len(rows.keys)
+    if kinds != COPIED and (isinstance(kinds, int) or COPIED not in kinds):
+        return rows
+    stored_kinds, versions, values = bytearray(expand_kinds(kinds, n)), [*expand_u64(rows.versions, n)], [*rows.values]
+    for place, expiry in enumerate(expand_u64(rows.expiries, n)):
+        if stored_kinds[place] == COPIED:
+            stored_kinds[place] = PUT_EXPIRING if expiry else PUT
+            versions[place], values[place] = int.from_bytes(values[place][:8], "little"), values[place][8:]
+    return RowsEntry(rows.tablets, pack_u64(versions), rows.keys, bytes(stored_kinds), rows.expiries, values)
 
 
 def tablets_of(entry: Entry) -> set[int]:

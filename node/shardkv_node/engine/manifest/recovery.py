@@ -24,7 +24,7 @@ from operator import gt
 from shardkv.errors import Corruption, DiskFull
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.vfs import Vfs
-from shardkv_node.engine.log.entries import Entry, RowsEntry, as_rows, split_by_tablet
+from shardkv_node.engine.log.entries import Entry, RowsEntry, as_rows, as_stored, split_by_tablet
 from shardkv_node.engine.log.format import NO_SEGMENT
 from shardkv_node.engine.log.reader import ENTRY_DECODER, FileHeader, GroupRun, SegmentReader, TornTail, check_identity
 from shardkv_node.engine.log.row_runs import clip, rows_in
@@ -256,7 +256,7 @@ class LogReplay:
                 continue  # dropped later
             self._seen[tablet] = newest = _newest(found)
             self.last_versions[tablet] = max(self.last_versions[tablet], newest)
-            new = clip(found, self._state.tablets[tablet].flushed_version, VERSION_MAX)
+            new = as_stored(clip(found, self._state.tablets[tablet].flushed_version, VERSION_MAX))
             if new.keys:
                 memtable = self.memtables[tablet]
                 self._resident_bytes += memtable.apply(new.keys, new.kinds, new.versions, new.values, new.expiries)

@@ -22,7 +22,7 @@ from shardkv.errors import DiskFull, InvalidArgument, StorageError, UnsupportedF
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.damage import Damage, damage_of
 from shardkv_node.engine.files.vfs import Vfs
-from shardkv_node.engine.log.entries import Entry, as_rows, split_by_tablet
+from shardkv_node.engine.log.entries import Entry, as_rows, as_stored, split_by_tablet
 from shardkv_node.engine.log.format import HEADER_BYTES, NO_SEGMENT
 from shardkv_node.engine.log.reader import TornTail
 from shardkv_node.engine.log.row_runs import clip
@@ -227,7 +227,7 @@ class _Repair:
             new = clip(part, tablet.flushed_version, VERSION_MAX) if self._inventory.manifest_whole else part
             if new.keys:
                 self._note_version(number, expand_u64(new.versions, len(new.keys))[-1])
-                memtable = self._memtables.setdefault(number, Memtable())
+                memtable, new = self._memtables.setdefault(number, Memtable()), as_stored(new)
                 memtable.apply(new.keys, new.kinds, new.versions, new.values, new.expiries)
 
     def _finish(self, tables: Mapping[int, list[TableMeta]]) -> None:

@@ -6,8 +6,9 @@ Python runs once per tablet, C once per row.
 from collections.abc import Mapping
 from itertools import compress
 
-from shardkv_node.engine.log.entries import RowsEntry, split_by_tablet
+from shardkv_node.engine.log.entries import RowsEntry, as_stored, split_by_tablet
 from shardkv_node.engine.memtable.memtable import Memtable
+from shardkv_node.engine.rows.columns import COPIED
 from shardkv_node.engine.tablets.tablet import Tablet
 
 
@@ -18,11 +19,17 @@ def apply_rows(rows: RowsEntry, tablets: Mapping[int, Tablet]) -> int:
     """
     numbers, keys, versions = rows.tablets, rows.keys, rows.versions
     newest = versions if isinstance(versions, int) else int.from_bytes(versions[-8:], "little")
+    if rows.kinds == COPIED or (isinstance(rows.kinds, bytes) and COPIED in rows.kinds):
+        rows = as_stored(rows)
+        assert isinstance(numbers, int), "a copy is a write of its own, to one tablet"
+        versions = rows.versions
     if isinstance(numbers, int):
         tablet = tablets[numbers]
         tablet.last_version = newest
         if tablet.cleared is not None:
             tablet.cleared.written(keys)
+        if tablet.changed is not None:
+            tablet.changed.update(keys)
         return tablet.active.apply(keys, rows.kinds, versions, rows.values, rows.expiries)
     memtables = {}
     for number in set(numbers):
@@ -35,4 +42,6 @@ def apply_rows(rows: RowsEntry, tablets: Mapping[int, Tablet]) -> int:
         tablet.last_version = newest
         if tablet.cleared is not None:  # without the keys of other tablets: write ids would shrink the ranges
             tablet.cleared.written(list(compress(keys, map(number.__eq__, numbers))))
+        if tablet.changed is not None:
+            tablet.changed.update(compress(keys, map(number.__eq__, numbers)))
     return taken

@@ -64,5 +64,9 @@ def parse_deleted_range(key: bytes) -> DeletedRange:
     return msgspec.msgpack.decode(key[len(DELETED_RANGES) :], type=DeletedRange)
 
 
+def is_of_write_id(key: bytes) -> bool:
+    return not (is_of_transaction(key) or is_of_watch(key))
+
+
 def is_of_watch(key: bytes) -> bool:
     return key.startswith(WATCH_PREFIX) and key[len(WATCH_PREFIX) :] not in (b"", POPPED_SUFFIX)
