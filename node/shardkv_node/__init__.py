@@ -9,6 +9,7 @@
     engine                         the storage engine, which can also be embedded
     replication                    keeps the replicas of a shard equal
     shard_changes, metadata_guard  follow the topology: move, split, merge and drop shards
+    repartition                    copies a keyspace into shards of the other kind
     transactions, snapshots, watch, backup, sizes, lock_positions
                                    the node's part in these features
     runtime, state_files, slow_requests, hot_keys

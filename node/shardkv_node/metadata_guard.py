@@ -45,6 +45,11 @@ class MetadataGuard:
         """What the last view lacks of the history before its rebuild."""
         self._has_news = asyncio.Event()
 
+    @property
+    def known(self) -> Topology:
+        """The last view that passed, or else the saved one."""
+        return self._known
+
     def offer(self, topology: Topology) -> None:
         """Publish a view from the store, unless it is outdated: a running node then continues with the one it has.
 

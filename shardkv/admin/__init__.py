@@ -1,8 +1,8 @@
 """The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process.
 
     admin             `Admin`, with the methods for nodes, shards, keyspaces and jobs
-    replica_calls, resize_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls, client_calls
-                      its other methods
+    replica_calls, resize_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls, client_calls,
+    partition_calls   its other methods
     admin_connection  sends a request, and retries it
     read_leases       the warnings of the commands that change that setting
     switches          the options --read-leases and --gather-primaries

@@ -299,6 +299,11 @@ def _result_line(job: Job) -> str:
         return job_line(job)
     if job.title == "drop":
         return f"Job {job.id} (drop) finished in {duration}: the range is gone from {counted(len(job.done), 'shard')}."
+    if job.title == "partition":
+        result = (
+            f"{job.asked['repartition']} is a {job.asked['partition']} keyspace of {counted(len(job.done), 'shard')}"
+        )
+        return f"Job {job.id} (partition) finished in {duration}: {result}."
     if job.kind in ("split", "merge"):
         shards = f"{'shard' if len(job.done) == 1 else 'shards'} {' and '.join(map(str, job.done)) or 'unknown'}"
         return f"Job {job.id} ({job.title}) finished in {duration}: {shards}."

@@ -28,7 +28,7 @@ from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.shards.shard_changes import add_abort, adjust, carriers, drops_of
-from shardkv.control.state import keyspaces
+from shardkv.control.state import keyspaces, repartitions
 from shardkv.control.state.balance_holds import is_automatic, is_balancing, is_recent, shards_of
 from shardkv.control.state.cluster_state import ClusterState, LastReport, next_report
 from shardkv.control.state.job_documents import ACTIVE, ENDED
@@ -92,6 +92,7 @@ class Controller:
             lambda: [keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported)],
             lambda: [doubts.settle(cluster)],
             lambda: [restore.next_txn(cluster)],
+            lambda: [repartitions.clean_up(topology)],
             lambda: self._check_changes(cluster),
             lambda: [self._link_handovers.txn(cluster)],
             lambda: [self._balancer.txn(cluster, wall_ms)],

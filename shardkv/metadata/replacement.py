@@ -30,7 +30,8 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     """
     shards = [shard for shard in topology.shards.values() if name in shard.holders and not shard.dropped]
     unfinished = [each for each in topology.unfinished_keyspaces.values() if not each.dropped]
-    loading = {each.name for each in unfinished if each.restoring and each.restoring.phase == "loading"}
+    restores = (each for each in unfinished if each.restoring and not each.restoring.job)
+    loading = {each.name for each in restores if each.restoring and each.restoring.phase == "loading"}
     restored = sorted({f"{KEYSPACES}{shard.keyspace}" for shard in shards if shard.keyspace in loading})
     if doubted := [shard.id for shard in shards if shard.doubt is not None]:
         raise UnavailableError(

@@ -113,6 +113,8 @@ OPERATIONS: dict[int, OperationKind] = {
     Op.COMPARE_STEP: OperationKind(OWNER),
     Op.LIMIT_HISTORY: OperationKind(OWNER),
     Op.EXCHANGE_SIZES: OperationKind(OWNER),
+    Op.REPARTITION_STEP: OperationKind(OWNER),
+    Op.COPY_ROWS: OperationKind(OWNER),
     Op.PREPARE: OperationKind(OWNER),
     Op.FINISH: OperationKind(OWNER),
     Op.ASK: OperationKind(OWNER),

@@ -18,8 +18,7 @@ gets beside batches     a key in memory, while two callers get batches of 1,000 
 add a node              until the cluster is balanced; per GB that has moved
 overwrite, kill a node  the recovery lasts until every shard answers. Only in this step may calls fail
 read everything         one scan, which checks every row, or those of `--read-share`
-back up, export, import with --convert: the change to a range keyspace, with pages before and after it. Their disk
-                        includes the files of the commands, and `command_cpu_s` is the time of those
+change the kind         with --convert: to a range keyspace, with pages before and after it
 
 CPU time and memory (PSS) are those of all servers and their workers, or of the process that RocksDB runs in. Memory and
 disk are the peaks of a step. The longest call is that of any client. Each line is printed when its step ends. A wrong
@@ -34,7 +33,6 @@ import signal
 import sys
 import tempfile
 from contextlib import closing
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -115,7 +113,7 @@ def parse_options() -> argparse.Namespace:
     add("--gigabytes", type=float, default=20, help="size of the keys and values; default: 20")
     add("--row-bytes", type=int, default=SHAPE.row_bytes, help="size of a key and its value; default: 500")
     add("--random-bytes", type=int, help="how much of a value does not compress; default: all of it")
-    add("--convert", action="store_true", help="end with a change to a range keyspace; needs pyarrow")
+    add("--convert", action="store_true", help="end with a change to a range keyspace")
     add("--settle-s", type=float, help="wait at most this long for compactions after the load; default: 30 per GB")
     add("--read-share", type=float, default=1, help="the share of the keys that the last scan checks; default: 1")
     add("--nodes", type=int, default=1, help="nodes during the load; default: 1")
@@ -144,8 +142,6 @@ def parse_options() -> argparse.Namespace:
         continue_in(options.checkout, options)
     if "rocksdb" in options.stores and not installed("rocksdb"):
         parser.error(f"rocksdict is not installed: run `{sys.executable} -m pip install rocksdict`, or pass --stores")
-    if options.convert and find_spec("pyarrow") is None:
-        parser.error(f"--convert needs pyarrow: run `{sys.executable} -m pip install pyarrow`")
     return options
 
 

@@ -33,7 +33,6 @@ KILLED = "node-1"
 WAIT_S_MAX = 3600
 PAGE_STARTS, PAGE_ROWS = 400, 20
 """Only the starts in the lower half of the keys are used, so that enough rows follow."""
-CONVERSION_JOBS = "2"
 
 
 def run_each(*steps: Callable[[], None]) -> int:
@@ -132,11 +131,7 @@ class ClusterRun:
     def _convert(self) -> None:
         """Change the keyspace to a range keyspace, as docs/ordered-data.md describes it."""
         self._time_pages("pages before")
-        self._meter.directory = self._world.directory  # with the files of the commands
-        jobs = "--jobs", CONVERSION_JOBS
-        self._command("back up", "backup", "create", "backups")
-        self._command("export", "export", "--snapshot", "--format", "parquet", *jobs, "rows")
-        self._command("import", "import", "rows", "--bulk", "--replace", "--yes", "--partition", "range", *jobs)
+        self._command("change the kind", "keyspace", "set", "default", "--partition", "range")
         self._time_pages("pages by range")
         self._read_back("read it again")
 
@@ -144,7 +139,7 @@ class ClusterRun:
         with self._meter.step(name) as figures:
             before = os.times()
             command = shardkv(*words, "--router", self._world.address)
-            nothing = subprocess.DEVNULL  # on a terminal, the import would ask
+            nothing = subprocess.DEVNULL
             with subprocess.Popen(command, cwd=self._world.directory, stdin=nothing, stdout=nothing) as process:
                 try:
                     while process.poll() is None:

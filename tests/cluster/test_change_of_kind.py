@@ -1,5 +1,6 @@
-"""The manual's way from a hash keyspace to a range keyspace keeps all that the keyspace holds, and all who use it."""
+"""A change of kind keeps all that the keyspace holds, and all who use it."""
 
+import json
 import os
 import shlex
 import subprocess
@@ -11,6 +12,7 @@ import pytest
 import redis
 
 from shardkv import Admin, AuthError, CursorExpired, Table
+from tests.bench.change_of_kind import change_under_writes
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.documents import ROOT, blocks
 from tests.worlds.forked import start_module
@@ -46,14 +48,21 @@ class Order:
 ORDERS = Table("orders", Order, key="number", indexes={"by_state": "state"})
 
 
-def convert(world, directory, keyspace="default"):
-    """Run the commands of the manual, and return what the import has printed."""
+def run(world, *words):
+    environment = os.environ | {"SHARDKV_ROUTER": world.address}
+    return subprocess.run(shardkv(*words), env=environment, capture_output=True, text=True)
+
+
+def convert(world, keyspace="default"):
+    """Run the commands of the manual, and return what the last has printed."""
     for line in PROCEDURE:
-        words = [word.replace("shop", keyspace) for word in shlex.split(line, comments=True)[1:]]
-        environment = os.environ | {"SHARDKV_ROUTER": world.address}
-        done = subprocess.run(shardkv(*words), cwd=directory, env=environment, capture_output=True, text=True)
+        done = run(world, *(word.replace("shop", keyspace) for word in shlex.split(line, comments=True)[1:]))
         assert done.returncode == 0, done.stderr
-    return done.stderr
+    return done.stdout + done.stderr
+
+
+def kind_of(admin, keyspace):
+    return next(each.partition for each in admin.keyspaces() if each.name == keyspace)
 
 
 def fill(db):
@@ -83,25 +92,62 @@ def check(db):
 
 
 @pytest.mark.long
-def test_rows_expiries_tables_queues_logs_and_the_maximum_size_stay(shared_cluster, tmp_path):
+def test_rows_versions_expiries_locks_tables_queues_logs_and_the_maximum_size_stay(shared_cluster):
     with Admin(shared_cluster.address) as admin:
-        admin.create_keyspace("converted", max_bytes="1G")
+        admin.create_keyspace("converted", partition="hash", max_bytes="1G")
         try:
             with shared_cluster.client(keyspace="converted", codec="json", decode_responses=True, timeout=60) as db:
                 fill(db)
                 version = db.get("row:0001", with_version=True)[1]
-                with db.lock("report", ttl=600) as lock:
+                position = db.log("events").append("first")
+                db.queue("slow").put("running")
+                with db.lock("report", ttl=600) as lock, db.queue("slow").take():
                     fence = lock.fence
-                assert "changes from hash to range" in convert(shared_cluster, tmp_path, "converted")
+                    printed = convert(shared_cluster, "converted")
+                assert "converted is a range keyspace" in printed and "new backup" in printed and "{tag}" not in printed
                 check(db)
-                assert db.get("row:0001", with_version=True)[1] != version
-                db.put("row:0001", 1)
+                assert db.queue("slow").take() is None and db.log("events").append("second") > position
+                db.put("row:0001", 1, if_version=version)
                 with db.lock("report", ttl=600) as lock:
                     assert lock.fence > fence and db.get("row:0001", with_version=True)[1] > version
+            with shared_cluster.client(keyspace="converted", timeout=60) as db:
+                rows = list(db.scan(with_version=True))
+                back = run(shared_cluster, "keyspace", "set", "converted", "--partition", "hash", "--rate", "50")
+                assert back.returncode == 0 and "{tag}" in back.stderr and list(db.scan(with_version=True)) == rows
             [keyspace] = [each for each in admin.keyspaces() if each.name == "converted"]
-            assert (keyspace.partition, keyspace.when_full) == ("range", "refuse") and keyspace.max_bytes >= 10**9
+            assert (keyspace.partition, keyspace.when_full) == ("hash", "refuse") and keyspace.max_bytes >= 10**9
+            until(lambda: not any(each.name.startswith("repartition") for each in admin.keyspaces()))
         finally:
             admin.drop_keyspace("converted")
+
+
+@pytest.mark.long
+def test_the_command_previews_repeats_and_can_be_cancelled(shared_cluster):
+    name = shared_cluster.new_keyspace("hash", shards=2)
+    words = "keyspace", "set", name, "--json", "--partition"
+    with Admin(shared_cluster.address) as admin, shared_cluster.client(keyspace=name) as db:
+        db.put_many({f"row:{number}": bytes(1000) for number in range(500)})
+        assert json.loads(run(shared_cluster, *words, "hash").stdout) == {"plan": None, "job": None}
+        assert json.loads(run(shared_cluster, *words, "range", "--dry-run").stdout)["job"] is None
+        assert not [job for job in admin.jobs() if job.asked.get("repartition") == name]
+        slowly = [*words, "range", "--rate", "10K", "--no-wait"]
+        first, second = (json.loads(run(shared_cluster, *slowly).stdout)["job"]["id"] for _ in range(2))
+        assert first == second and "already changing" in run(shared_cluster, *words, "hash").stderr
+        until(lambda: 0 < (job := admin.job(first)).bytes_done < job.bytes_total)
+        assert "partition" in run(shared_cluster, "job", "list").stdout
+        admin.cancel_job(first)
+        assert admin.wait_job(first).state == "cancelled"
+        until(lambda: not any(each.name.startswith("repartition") for each in admin.keyspaces()))
+        assert kind_of(admin, name) == "hash" and db.count() == 500
+        for wrong in ["--rate", "5"], ["--partition", "range", "--replicas", "3"]:
+            assert run(shared_cluster, "keyspace", "set", name, *wrong).returncode == 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_no_call_is_lost_doubled_or_failed_with_three_replicas(tmp_path):
+    changes = change_under_writes(tmp_path, size_bytes=20_000_000)
+    assert [each.partition for each in changes] == ["range", "hash"] and all(each.calls for each in changes)
 
 
 @pytest.mark.long
@@ -141,7 +187,7 @@ def test_rights_watches_redis_a_standby_and_connected_clients_of_the_last_releas
         assert old.stdout.readline() == "1 1\n"
         watch = stack.enter_context(db.watch(prefix="row:"))
 
-        convert(east, tmp_path)
+        convert(east)
 
         print(file=old.stdin, flush=True)
         assert old.stdout.readline() == "2 2\n"
@@ -154,6 +200,6 @@ def test_rights_watches_redis_a_standby_and_connected_clients_of_the_last_releas
         assert cache.incr("page") == 2 and 3000 < cache.ttl("page") <= 3600
         assert sorted(cache.scan_iter("row:*", count=500)) == [key.encode() for key in ROWS]
         wait_for_standby()
-        assert [each.partition for each in west_admin.keyspaces() if each.name == "default"] == ["range"]
+        assert kind_of(west_admin, "default") == "range"
         with west.client(timeout=60) as copy, east.client(timeout=60) as source:
             assert list(copy.scan()) == list(source.scan())

@@ -35,7 +35,7 @@ def test_a_small_run_has_every_step_and_leaves_nothing(tmp_path):
     assert steps["kill a node"]["recovery_s"] > 0
     assert steps["read everything"]["rows"] == steps["read it again"]["rows"] == 10_000
     assert steps["pages"]["node_cpu_ms_per_page"] > 0 and steps["pages by range"]["p50_ms"] > 0
-    assert steps["import"]["command_cpu_s"] > 0
+    assert steps["change the kind"]["cpu_s_per_gb"] > 0
     assert not list(tmp_path.iterdir())
 
 

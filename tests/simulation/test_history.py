@@ -21,7 +21,7 @@ def history(monkeypatch):
 
 
 def show_keyspace(history, first_id):
-    keyspace = SimpleNamespace(first_id=first_id, dropped=False)
+    keyspace = SimpleNamespace(first_id=first_id, dropped=False, partition="hash")
     history.observe(SimpleNamespace(keyspace_documents={"other": keyspace}))
 
 

@@ -10,7 +10,7 @@ import pytest
 from shardkv import Admin
 from tests.simulation import important
 from tests.simulation.plan import Plan, draw_plan
-from tests.simulation.scenarios import SCENARIOS
+from tests.simulation.scenarios import SCENARIOS, kinds
 from tests.simulation.workloads.catalog import WORKLOADS
 from tests.simulation.workloads.operations import OPERATIONS
 from tests.simulation.world.faults import STEPS
@@ -21,7 +21,7 @@ CHANGE_NOTHING = {
     *["close", "job", "jobs", "keyspaces", "nodes", "settings", "shards", "slow_requests", "status", "users"],
     *["plan_add", "plan_merge", "plan_move", "plan_remove", "plan_remove_host", "plan_replicas", "plan_resize"],
     *["wait_job", "wait_joined", "wait_ready", "wait_safe", "watch_job"],
-    "clients",
+    *["clients", "plan_partition"],
     "disconnect",  # it changes no stored state, and is a fault of tests/model
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
@@ -47,6 +47,7 @@ def test_faults_can_strike_at_every_failpoint():
 def test_every_failpoint_of_a_change_is_a_step_of_some_case():
     walked = {step.partition(":")[2] for operation in SHARD_OPERATIONS.values() for step in operation.steps}
     walked |= {"owner.catch_up", "log.trimmed"}  # need a heavy load: scenarios/fences.py and retention.py strike there
+    walked |= {*kinds.STEPS}
     assert walked == {step for step in STEPS if not step.startswith(("home.", "part.", "backup.", "restore."))}
 
 

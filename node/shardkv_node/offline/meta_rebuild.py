@@ -32,6 +32,7 @@ from shardkv.control.recovery.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Fence, parse_label
 from shardkv.control.state.keyspaces import desired_state
+from shardkv.control.state.repartitions import held_in_doubt
 from shardkv.errors import Corruption, InvalidArgument, MetadataUnavailable, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
@@ -333,6 +334,7 @@ def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted:
     term = skip_terms(granted_term(topology), TERM_GAP)
     after_loss = partial(survivors.after_loss, keeps_deletes=not topology.lacking(UNDERLAYS))
     documents: Documents = {}
+    held = held_in_doubt(topology, lambda each: bool(survivors.settled(_with_evidence(each, topology, usable), proof)))
     for number, saved in sorted(topology.shards.in_doubt.items()):
         shard = _with_evidence(saved, topology, usable)
         after, missing = survivors.settled(shard, proof), survivors.unheard(shard, proof)
@@ -341,6 +343,8 @@ def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted:
             _note(report.given, missing, number)
         elif after is None:
             _note(report.missing, [name for name in missing if name not in accepted] or missing, number)
+        elif number in held:
+            after = None
         documents[f"{SHARDS}{number}"] = after or shard
     topology = _with(topology, documents)
     report.shards = len(topology.shards)

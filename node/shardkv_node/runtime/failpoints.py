@@ -50,6 +50,14 @@ passes only the first step.
     home.finished       all shards have answered FINISH; the record is still stored
     home.forgotten      the record is deleted
 
+A change of kind. The first step is on any primary of old shards, the third on any of their nodes, and the others are
+on the leader.
+
+    kind.copied         the new shards have stored a batch
+    kind.drained        no shard has a transaction; the seal is not sent
+    kind.finished       the node has saved the seal and sent its last rows, the answer not sent
+    kind.commit         all nodes have answered; the commit is not sent
+
 A node passes `log.trimmed` after it has deleted a segment of its replication log.
 
 A backup passes `backup.pinned`, `backup.resumed`, `backup.dump` and `backup.table`. A restore passes `restore.write`,

@@ -134,6 +134,7 @@ class Clears:
         if shard is None or route_of(shard.id, shard.epoch) != clear.route or shard.isr != shard.holders:
             return None
         is_busy = shard.change or shard.successor or shard.doubt or shard.dropped or shard.restoring
+        is_busy = is_busy or shard.keyspace in topology.repartitions
         is_too_long = max(len(bound or b"") for bound in clear.keys) > DROP_BOUND_BYTES_MAX
         return None if is_busy or is_too_long or topology.lacking(UNDERLAYS) or self._obstacle(clear) else shard
 

@@ -85,6 +85,7 @@ class Reconciler:
         self._acting_on: Topology | None = None
         """The view that is being carried out, or else the last one."""
         self._carried_out: Topology | None = None
+        self.saved_at_start = Topology()
         self._finished = asyncio.Event()
         """Set, and then replaced, when a view has been carried out."""
         self._file = TopologyFile(os.path.dirname(context.incoming), context.vfs)
@@ -140,6 +141,11 @@ class Reconciler:
         """Wait until this node has carried out a view of `revision` or later."""
         while self._context.ownership.revision < revision:
             await self._finished.wait()
+
+    @property
+    def carried_out(self) -> Topology:
+        """The last view that was carried out."""
+        return self._carried_out or Topology()
 
     async def wait_saved(self, revision: int) -> None:
         """Wait until such a view is also on disk, as it must be before a tablet is created. Raises StorageError."""
@@ -213,6 +219,7 @@ class Reconciler:
         changes_tablets = any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps)
         must_save = changes_tablets or ends_eviction(self._carried_out or topology, topology)  # Z3 of ../sizes/
         must_save |= (self._carried_out or Topology()).role != topology.role  # a rebuild must find it
+        must_save |= self._ends_repartition(diff)
         if must_save or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
             await self._save()
         elif self._has_new_epochs(diff) or self._is_newly_rebuilt(topology):
@@ -303,6 +310,12 @@ class Reconciler:
     def _joins_rewrite(self, steps: Iterable[JoinChange]) -> bool:
         """Whether a split or merge begins. A rebuild must skip the epoch of its fence, and the ids of its children."""
         return any(step.change.children and step.change.id not in self._tasks for step in steps)
+
+    def _ends_repartition(self, diff: TopologyDiff) -> bool:
+        """K8: whether one of its shards has replaced those of another kind. A rebuild must know that it has writes."""
+        before = (self._carried_out or self.saved_at_start).shards
+        held = (shard for shard in diff.topology.shards.values() if shard.id in before and self._node in shard.holders)
+        return any(before[shard.id].starts_empty and not shard.starts_empty for shard in held)
 
     def _has_new_replicas(self, diff: TopologyDiff) -> bool:
         """Whether the list of replicas of one of its shards differs from the saved one. A rebuild relies on those."""

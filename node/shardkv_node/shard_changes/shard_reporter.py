@@ -18,7 +18,7 @@ from shardkv.base import sizing
 from shardkv.base.control_groups import cpu_quota
 from shardkv.base.sizing import SHARED_BYTES_MIN
 from shardkv.control.balance.load_split import LoadSplit
-from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.shards.node_report import ChangeReport, NodeReport, ShardReport
 from shardkv.control.state.busy_shards import SHARD_SHARE_MIN
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
@@ -140,6 +140,8 @@ class ShardReporter:
         """Returns those about the size of its files."""
         self.live_bytes: Callable[[int], int | None] = lambda tablet: None
         """Returns the exact size of a tablet whose keyspace has a maximum."""
+        self.copies: Callable[[], list[ChangeReport]] = list
+        """Returns the progress of changes of kind."""
         self.evicted_keys: Mapping[str, int] = {}
         self.full_keyspaces: Callable[[], list[str]] = list
         self.hash_scan_seconds: Callable[[], dict[str, float]] = dict
@@ -313,7 +315,7 @@ class ShardReporter:
             incarnation=me.incarnation if me.cluster_id else 0,  # an empty directory must not pass for the first start
             revision=self._ownership.revision,
             shards=[self._describe(shard) for shard in served],
-            changes=self._reconciler.change_reports(),
+            changes=self._reconciler.change_reports() + self.copies(),
             kept=sorted(self._reconciler.kept),
             fenced=self._reconciler.fenced,
             missing=sorted(self._reconciler.missing),

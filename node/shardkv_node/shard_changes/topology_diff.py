@@ -53,6 +53,9 @@ def diff_topology(
     ids.update(reported, topology.shards.in_doubt)
     ids.update(shard.id for shard in topology.shards.changing.values() if takes_part(shard, node))
     ids |= tablets.with_stagings()
+    for name in {*topology.repartitions, *before.repartitions}:
+        if topology.is_sealed(name) != before.is_sealed(name):
+            ids.update(topology.shards.copies.get(name, {}).get(node, ()))
     ids |= {shard.change.partner for shard in _documents(topology, ids) if shard.change and shard.change.partner}
     deleted = ids - topology.shards.keys()
     if deleted:

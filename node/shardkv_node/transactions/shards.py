@@ -62,6 +62,7 @@ class Shards:
         self._context = context
         self.states: dict[ServingPeriod, ShardState] = {}
         self._draining: set[int] = set()
+        self.paused: set[int] = set()
         context.ownership.on_end.append(self._forget)
 
     def _forget(self, period: ServingPeriod) -> None:
@@ -166,6 +167,8 @@ class Shards:
         """Raise ShardFenced if a shard takes no new transactions."""
         if period.shard in self._draining:
             raise ShardFenced(f"Shard {period.shard} is about to be split or merged.")
+        if period.shard in self.paused:
+            raise ShardFenced(f"The keyspace of shard {period.shard} is about to change its kind.")
 
     async def drain(self, shards: Sequence[int]) -> None:
         """Refuse new transactions until `resume`, and wait for the end of the others. Raises ShardUnavailable."""
@@ -173,7 +176,7 @@ class Shards:
         limit_s = self._context.fence_limit_s(shards[0])
         try:
             async with asyncio.timeout(limit_s):
-                while not all(map(self._is_quiet, shards)):
+                while not all(map(self.is_quiet, shards)):
                     await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
         except TimeoutError:
             self.resume(shards)
@@ -182,7 +185,7 @@ class Shards:
     def resume(self, shards: Sequence[int]) -> None:
         self._draining.difference_update(shards)
 
-    def _is_quiet(self, shard: int) -> bool:
+    def is_quiet(self, shard: int) -> bool:
         """Whether a shard has no lock, part or record. Only a period shows what is stored."""
         period = self._context.ownership.period_of(shard)
         if period is None or not period.is_settled:

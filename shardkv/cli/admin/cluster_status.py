@@ -428,7 +428,7 @@ def _jobs(cluster: dict[str, Any]) -> list[str]:
     rows = [
         (
             str(job["id"]),
-            "drop" if "drop" in job["asked"] else job["kind"],
+            next((name for name in ("drop", "partition") if name in job["asked"]), job["kind"]),
             job["state"],
             f"{len(job['done']) + len(job['skipped'])}/{total}" if (total := job["shards_total"]) else "-",
             *_progress(job),

@@ -8,12 +8,14 @@ from typing import Any
 import click
 
 from shardkv.base.units import counted, table
+from shardkv.cli.admin.keyspace_kind import change_kind
 from shardkv.cli.admin.keyspace_sizes import change_size, size_options
 from shardkv.cli.admin.repeats import earlier_job
 from shardkv.cli.admin_options import (
     MOVES_SHOWN,
     confirm_exposure,
     follow_job,
+    parse_rate,
     plain,
     selected_address,
     show_plan,
@@ -35,6 +37,7 @@ from shardkv.cli.wait_limit import with_wait_limit
 from shardkv.errors import ShardKVError
 lazy from shardkv.admin import Admin, Keyspace, Recovered
 lazy from shardkv.cli.admin.cluster_status import machine_verdict
+lazy from shardkv.topology.documents import Partition
 
 WAIT_MESSAGE_INTERVAL_S = 2.0
 RESTORE_HINT = (
@@ -48,9 +51,19 @@ LOGS_HINT = (
 DATA = {"older": "a replica that was behind", "repaired": "the repaired store", "empty": "no data"}
 
 
-@click.command("set", short_help="Change the replicas or the maximum size of a keyspace.")
+@click.command("set", short_help="Change the replicas, the kind or the maximum size of a keyspace.")
 @click.argument("name", shell_complete=keyspaces)
 @click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.")
+@click.option("--partition", type=click.Choice(["hash", "range"]), help="Copy it into shards of this kind.")
+@click.option(
+    "--rate",
+    "rate_bytes_s",
+    type=parse_rate,
+    default=0,
+    show_default=False,
+    metavar="MB/s",
+    help="With --partition: maximum rate of the whole copy, such as 50 or 500K. Default: the setting rate_bytes_s.",
+)
 @size_options
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch ID`.")
@@ -59,21 +72,48 @@ DATA = {"older": "a replica that was behind", "repaired": "the repaired store", 
 @with_wait_limit
 @with_admin
 def set_keyspace(
-    admin: Admin, /, name: str, *, replicas: int | None, dry_run: bool, no_wait: bool, yes: bool, **limit: Any
+    admin: Admin,
+    /,
+    name: str,
+    *,
+    replicas: int | None,
+    partition: Partition | None,
+    rate_bytes_s: int,
+    dry_run: bool,
+    no_wait: bool,
+    yes: bool,
+    **limit: Any,
 ) -> int:
-    """Change the number of replicas of a keyspace, or its maximum size. It stays available. For the replicas of all
-    keyspaces, including later ones, use `shardkv cluster set-replicas`.
+    """Change the number of replicas of a keyspace, its kind, or its maximum size. It stays available. For the replicas
+    of all keyspaces, including later ones, use `shardkv cluster set-replicas`.
 
-    The setting refill_bytes_s limits the rate of the copies. The command asks for confirmation only if the clocks of
-    the nodes differ by more than a second, if the keyspace would no longer survive the loss of a zone or a machine, or
-    if it starts to evict or becomes a cache.
+    The command asks for confirmation only if new replicas meet clocks that differ by more than a second, if the
+    keyspace would no longer survive the loss of a zone or a machine, or if it starts to evict or becomes a cache.
 
     \b
     Example:
       shardkv keyspace set default --replicas 3 --dry-run
       shardkv keyspace set default --replicas 3
+      shardkv keyspace set default --partition range --rate 50
       shardkv keyspace set uploads --max-size 20G
+
+    \f
+    # Replicas
+
+    The setting refill_bytes_s limits the rate of the copies.
+
+    # The kind
+
+    The nodes need room for a second copy of the keyspace. Keys keep their versions and expiries. At the end, requests
+    wait for less than two seconds, open transactions run again, and watches expire. If you cancel the job, or it fails,
+    the keyspace stays as it was. In a hash keyspace, `append` needs a prefix with a {tag}.
     """
+    if partition is not None:
+        if replicas is not None or any(value is not None for value in limit.values()):
+            raise click.UsageError("Change the kind in a command of its own, without --replicas or a size.")
+        return change_kind(admin, name, partition, rate_bytes_s=rate_bytes_s, dry_run=dry_run, no_wait=no_wait)
+    if rate_bytes_s:
+        raise click.UsageError("--rate needs --partition. The setting refill_bytes_s limits the rate of new replicas.")
     if any(value is not None for value in limit.values()):
         if replicas is not None or dry_run or no_wait:
             raise click.UsageError(
@@ -82,7 +122,7 @@ def set_keyspace(
         change_size(admin, name, limit, yes=yes)
         return 0
     if replicas is None:
-        raise click.UsageError("Pass --replicas, or some of --max-size, --when-full and --cache.")
+        raise click.UsageError("Pass --replicas or --partition, or some of --max-size, --when-full and --cache.")
     if job := earlier_job(admin, "replicas", lambda asked: (asked["keyspace"], asked["replicas"]) == (name, replicas)):
         return follow_job(admin, job, no_wait=no_wait or dry_run, plan=None)
     plan = admin.plan_replicas(name, replicas)

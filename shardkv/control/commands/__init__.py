@@ -5,6 +5,7 @@
     host_removal             the removal of several nodes together, such as all of a machine
     resize                   which nodes join and leave for a requested number
     sizes                    the maximum size of a keyspace
+    repartition              a change of kind: its command, and the transactions of its leader
     roles                    who may write: programs, the applier of a standby, or no client
     restore, losses          the transactions of a restore; the record of accepted losses
 

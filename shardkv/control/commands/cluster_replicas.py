@@ -35,6 +35,9 @@ def set_default_replicas(
     assert document is not None  # a metadata process creates it before it serves
     check_replicas(topology, replicas, len(active_nodes(topology)))
     for name, keyspace in topology.unfinished_keyspaces.items():
+        if not keyspace.dropped and keyspace.restoring is not None and (job := keyspace.restoring.job):
+            problem = f"Job {job} is changing the kind of keyspace {keyspace.restoring.target!r}."
+            raise refusal(InvalidArgument, problem, Step("wait", job=job), ", or ", Step("cancel_job", job=job), ".")
         if not keyspace.dropped:
             discard = (", or ", Step("drop_keyspace", keyspace=name)) if keyspace.restoring else ()
             problem = f"Keyspace {name!r} is still being {'restored' if keyspace.restoring else 'created'}."

@@ -25,7 +25,16 @@ from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaCompare, MetaTxn
 
 DATA_COMMANDS = frozenset(
-    ("create_keyspace", "drop_keyspace", "drop_range", "set_size", "restore_begin", "restore_swap", "copy_user")
+    (
+        "create_keyspace",
+        "drop_keyspace",
+        "drop_range",
+        "set_size",
+        "set_partition",
+        "restore_begin",
+        "restore_swap",
+        "copy_user",
+    )
 )
 """In a read-only cluster, these need the argument `writer`. Any other command may have it too."""
 LOCATIONS_KEPT = 4

@@ -5,6 +5,7 @@ A job is a stored task, such as "remove node-3". It has nothing to do with the j
     job_steps                       the next step of a job, by its kind
     job_txn                         what every step does: it updates the job, and starts changes within the limits
     drop_steps                      the next step of a job that drops a range
+    repartition_steps               the next step of a job that changes the kind of a keyspace
     colocation                      brings two shards together before their merge
     replica_count, replica_backlog  changes the number of replicas of a keyspace
     healing                         replaces the replicas of absent nodes, and spreads or gathers the primaries

@@ -77,6 +77,9 @@ class JobTxn:
         if shard.id in self._cluster.reserved or is_handed_over:
             self._note_blocked(shard)
             return False
+        if shard.starts_empty:
+            self._explain("Waiting for the job that changes the kind of a keyspace.")
+            return False
         if shard.restoring:
             self._explain(
                 f"Waiting for the restore that fills keyspace {shard.keyspace}. If it was interrupted, ",

@@ -13,6 +13,8 @@ def why_waiting(cluster: ClusterState, job: JobDocument, shard: ShardDocument, *
         return doubt_advice(cluster, [shard])[0]
     if shard.change is not None:
         return waiting_behind(topology.jobs.get(shard.change.job), job, f"is changing shard {shard.id}")
+    if (attempt := topology.repartitions.get(shard.keyspace)) is not None:
+        return waiting_behind(topology.jobs.get(attempt.job), job, f"changes the kind of keyspace {shard.keyspace}")
     for node in nodes:
         if not cluster.is_up(node):
             return advice(f"Waiting for a report from node {node}.")

@@ -67,6 +67,8 @@ def missing_shards(
     shards = place_keyspace(
         keyspace.name, keyspace.partition, **asdict(replace(placing, nodes=owners)), skip=existing, limit=limit
     )
+    if keyspace.restoring is not None:  # a change of kind
+        shards = [replace(shard, restoring=True, starts_empty=True, awaits_data=False) for shard in shards]
     if keyspace.replicas == 1:
         yield from shards
         return

@@ -8,6 +8,7 @@ from shardkv.control.recovery.survivors import Survey
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, TabletReport
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.repartitions import held_in_doubt
 from shardkv.control.state.replica_status import listed
 from shardkv.topology.documents import NODES, ShardDocument
 from shardkv.topology.history import history_of
@@ -51,7 +52,8 @@ def settle(cluster: ClusterState) -> MetaTxn | None:
     if not shards:
         return None
     builder, survey = MetaTxnBuilder(cluster.topology), survey_of(cluster, for_doubts=True)
-    for _, shard in sorted(shards.items()):
+    held = held_in_doubt(cluster.topology, lambda shard: survivors.settled(shard, survey) is not None)
+    for shard in (shards[number] for number in sorted(shards.keys() - held)):
         if not builder.is_full and (after := survivors.settled(shard, survey)) is not None:
             builder.require_unchanged(*(f"{NODES}{name}" for name in after.isr))
             builder.put_shard(after)

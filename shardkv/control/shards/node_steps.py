@@ -397,6 +397,8 @@ class _StepBuilder:
                 continue
             fenced = any(not ends_fence(fence, shard) for fence in self._fences.get(shard.id, ()))
             aborting = shard.change is not None and shard.change.id in aborted
+            if self._topology.is_sealed(shard.keyspace):
+                continue
             if label in have and not fenced and not aborting and not shard.dropped:
                 steps.append(Serve(shard.id, shard.epoch, label))
         return steps

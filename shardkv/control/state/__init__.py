@@ -3,6 +3,7 @@
     cluster_state                  `ClusterState`: the topology, the reports of the nodes, and the time
     keyspaces, job_documents       the transactions that create and end keyspaces and jobs
     drops                          the jobs that drop a range of keys
+    repartitions                   what a change of kind needs, and what is left of a failed one
     standby                        whether a standby is at a whole moment
     replica_status, spread_advice  which replicas are behind or badly spread, and the remedy
     shard_sizes                    the sizes at which shards are split and merged

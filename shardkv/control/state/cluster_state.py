@@ -86,7 +86,7 @@ class ClusterState:
     job_marks: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
     """By id and creation time of a job: its bytes done and in total, as last reported. `job_progress` updates it."""
     reserved: set[int] = field(init=False)
-    """Shards in doubt or in a change, including changes that start in this tick."""
+    """Shards in doubt or in a change, including changes that start in this tick, and a change of their kind."""
     changes_by_node: Counter[str] = field(init=False)
     """By node: the number of changes it takes part in."""
     ids_reserved: bool = field(init=False, default=False)
@@ -107,6 +107,8 @@ class ClusterState:
         self.is_gathered = is_gathered(self.topology)
         changing = self.topology.shards.changing
         self.reserved = {*changing, *self.topology.shards.in_doubt}
+        for name in self.topology.repartitions:
+            self.reserved.update(self.topology.shards.by_keyspace.get(name, ()))
         participants = {
             (shard.change.id, name)
             for shard in changing.values()

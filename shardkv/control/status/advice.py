@@ -99,6 +99,7 @@ def _restore_advice(cluster: ClusterState) -> list[Advice]:
         )
         for staging, restoring in stagings(cluster.topology)
         if restoring.phase == "loading" and staging.name not in doubted  # the controller finishes the later phases
+        if not restoring.job
     ]
 
 

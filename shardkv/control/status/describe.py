@@ -66,6 +66,7 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
     """Return the status of a job, including the reported progress of its changes."""
     changing = () if job.state in ENDED else cluster.topology.shards.changing.values()
     ids = {shard.change.id for shard in changing if shard.change and shard.change.job == job.id}
+    ids |= {attempt.id for attempt in cluster.topology.repartitions.values() if attempt.job == job.id}
     changes = [change for change in _reported_changes(cluster) if change.id in ids]
     progress = job_progress(cluster, job, [] if "drop" in job.args else changes)  # a drop moves no bytes
     document = msgspec.structs.asdict(job)

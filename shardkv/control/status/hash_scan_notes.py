@@ -25,5 +25,5 @@ def hash_scan_notes(cluster: ClusterState) -> Iterator[str]:
         yield (
             f"Scans of all shards of keyspace {keyspace} take up to {min(1, max(by_node.values())):.0%} of the time of "
             f"{shown_names(by_node)}. A scan reads only one shard if its prefix has a {{tag}}, and few in a range "
-            'keyspace. To convert it, see "Change the kind" in docs/ordered-data.md.'
+            f"keyspace. To convert it while it serves, run `shardkv keyspace set {keyspace} --partition range`."
         )

@@ -89,8 +89,8 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def title(self) -> str:
-        """Its kind; or "replicas" or "repair", which are forms of a rebalance; or "drop", a form of a split."""
-        return next((name for name in ("replicas", "repair", "drop") if name in self.asked), self.kind)
+        """Its kind; or "replicas" or "repair", forms of a rebalance; or "drop" or "partition", forms of a split."""
+        return next((name for name in ("replicas", "repair", "drop", "partition") if name in self.asked), self.kind)
 
     @property
     def ended(self) -> bool:

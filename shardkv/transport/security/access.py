@@ -26,7 +26,7 @@ VERB_RIGHTS = {
     **dict.fromkeys(("move_shard", "split_shard", "merge_shards", "create_keyspace", "drop_keyspace"), "admin"),
     **dict.fromkeys(("set_replicas", "plan_recovery", "recover", "accept_clock", "forget_loss", "compare"), "admin"),
     **dict.fromkeys(("set_default_replicas", "set_size", "confirm_size", "remove_host", "drop_range"), "admin"),
-    **dict.fromkeys(("remove_nodes", "resize"), "admin"),
+    **dict.fromkeys(("remove_nodes", "resize", "set_partition"), "admin"),
     **dict.fromkeys(("pause_job", "resume_job", "cancel_job", "set_rate"), "admin"),
     **dict.fromkeys(("users", "add_user", "remove_user", "rotate_user", "grant", "revoke"), "admin"),
 }

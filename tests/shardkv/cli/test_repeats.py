@@ -26,6 +26,7 @@ SCRIPT = """
 """
 LONG_SCRIPT = """
     keyspace set default --replicas 1; cluster set-replicas 1; cluster settings auto_split=false;
+    keyspace set default --partition range --rate 50; keyspace set default --partition hash;
     cluster forget-loss default --yes; cluster free-history --all --yes; backup unfollow --yes;
     cluster recover node-1 --accept-data-loss --yes; drop-range --prefix a --yes;
     standby stop-writes; standby resume-writes; standby dismiss; standby cancel;

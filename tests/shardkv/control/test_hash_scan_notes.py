@@ -20,4 +20,4 @@ def test_only_much_time_in_an_existing_keyspace_is_noted(share, is_dropped, is_n
     assert replace(status, notes=before.notes, findings=before.findings) == before
     notes = [note for note in status.notes if note not in before.notes]
     assert len(notes) == is_noted
-    assert all("60% of the time of n1" in note and "{tag}" in note and "Change the kind" in note for note in notes)
+    assert all("60% of the time of n1" in note and "{tag}" in note and "--partition range`" in note for note in notes)

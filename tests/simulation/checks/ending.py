@@ -109,5 +109,6 @@ def _leftovers(cluster):
         left += sorted(path.name for path in machine.directory.glob("store/tables/*") if path.name not in used)
         left += sorted(str(path) for path in machine.directory.glob("incoming/*/*"))
         left += [f"a stop of transactions in shard {each}" for each in machine.process._transactions._shards._draining]
+        left += [f"a pause of transactions in shard {each}" for each in machine.process._transactions._shards.paused]
         if left:
             yield f"{name} has {', '.join(left)}"

@@ -89,6 +89,7 @@ class History:
         self._failed = {}
         """By keyspace: the event of a failed command, as long as the metadata shows no effect of it."""
         self._keyspaces, self._changed_at = {}, {}
+        self._kinds, self._kind_changed_at = {}, {}
         self._dropped = {}
         """By keyspace: the revision of its last drop."""
         self._range_drops, self._drop_jobs = set(), {}
@@ -151,6 +152,10 @@ class History:
     def has_changed_keyspaces(self, *, since):
         return any(at > since for at in self._changed_at.values())
 
+    def has_changed_kind(self, keyspace, *, since=0):
+        """That expires its watches."""
+        return keyspace in self._kind_changed_at and self._kind_changed_at[keyspace] > since
+
     def end_events(self, keyspace):
         """Record that a keyspace is new. What earlier commands may have done to it has happened by now."""
         self._failed.pop(keyspace, None)
@@ -166,6 +171,9 @@ class History:
                 self._failed.pop(name, lambda: None)()
                 if name not in keyspaces:
                     self._dropped[name] = topology.revision
+        for name, document in topology.keyspace_documents.items():
+            if self._kinds.setdefault(name, document.partition) != document.partition:
+                self._kinds[name], self._kind_changed_at[name] = document.partition, scheduler.peek()
         self._keyspaces = keyspaces
         for job in topology.jobs.values() if self._range_drops else ():
             self._observe_job(job)

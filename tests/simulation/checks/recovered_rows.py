@@ -7,6 +7,7 @@ from collections import defaultdict
 from contextlib import suppress
 
 from shardkv.errors import StorageError
+from shardkv_node.engine.log.entries import as_stored
 from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
 from tests.simulation.world import scheduler
@@ -16,15 +17,17 @@ class RecoveredRows:
     def __init__(self, cluster):
         self._cluster = cluster
         self._applied = defaultdict(lambda: defaultdict(dict))
-        """By node, tablet and key: the version of its last row, unless a compaction may remove that."""
+        """By node, tablet and key: the logged and the stored version of its last row. They differ for a copied row. The
+        stored one is 0 if a compaction may remove the row."""
         cluster.on_node_opened.append(self._check)
 
     def on_applied(self, rows):
         count, tablets = len(rows.keys), self._applied[scheduler.current().name]
         numbers = [rows.tablets] * count if isinstance(rows.tablets, int) else rows.tablets
         columns = expand_u64(rows.versions, count), expand_kinds(rows.kinds, count), expand_u64(rows.expiries, count)
-        for number, key, version, kind, expiry_ms in zip(numbers, rows.keys, *columns, strict=True):
-            tablets[number][key] = 0 if kind == DELETE or expiry_ms else version
+        columns = expand_u64(as_stored(rows).versions, count), *columns
+        for number, key, stored, logged, kind, expiry_ms in zip(numbers, rows.keys, *columns, strict=True):
+            tablets[number][key] = logged, 0 if kind == DELETE or expiry_ms else stored
 
     def _check(self, machine):
         applied, tablets = self._applied.pop(machine.name, {}), machine.process._store.catalog.tablets
@@ -32,10 +35,9 @@ class RecoveredRows:
             return
         for number in sorted(applied.keys() & tablets.keys()):
             with suppress(StorageError), scheduler.stopped_clock():  # a story may have damaged a table
-                versions = {key: version for key, version in applied[number].items() if version}
-                lost = {
-                    key: version for key, version in versions.items() if raw_version(tablets[number], key) < version
-                }
+                rows, tablet = applied[number].items(), tablets[number]
+                versions = {key: logged for key, (logged, stored) in rows if stored}
+                lost = {key: logged for key, (logged, stored) in rows if stored and raw_version(tablet, key) < stored}
                 last = max((version for key, version in versions.items() if key not in lost), default=0)
                 if gaps := sorted(key for key, version in lost.items() if version <= last):
                     scheduler.found(f"{machine.name} has recovered version {last:#x}, but not the rows of {gaps[:3]}.")

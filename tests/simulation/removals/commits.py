@@ -160,7 +160,7 @@ COMMIT_REMOVALS = {
         (SplitMergeTask._rewrite_after, "await last_rows()", "pass"),
         (SplitMergeTask._rewrite, "await self._fence()", f"{_DRAIN}; await self._fence()"),
     ),
-    "T14/records": ("merge_meets_a_record", TORN, (Shards._is_quiet, " or state.committed", "")),
+    "T14/records": ("merge_meets_a_record", TORN, (Shards.is_quiet, " or state.committed", "")),
     "T14/refuses": ("commits_keep_coming_during_a_split", "keep a split", _returns(Shards.require_undrained, None)),
     "T15": ("audits_meet_transfers", "The total is", (AttemptReads._check, "version != versions[key]", "False")),
     "T15/kept": (

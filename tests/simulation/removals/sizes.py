@@ -43,7 +43,7 @@ SIZE_REMOVALS = {
     "Z4": (
         "backup_of_a_keyspace_that_evicted_is_restored",
         "removed the limit",
-        (restore._swap_some, "limit=replaced.limit, ", ""),
+        (restore.swap_some, "limit=replaced.limit, ", ""),
     ),
     "Z5": (
         "oldest_key_is_locked_by_a_transaction",

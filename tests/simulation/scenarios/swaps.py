@@ -79,8 +79,8 @@ def readers_wait_for_a_long_swap():
 
     story.wait(loop.create_task(fill()).done)
     story.admin.create_backup(SPARE / "swapped", keyspaces=[KEYSPACE])
-    swap, stalled_at = restore._swap_some, []
-    with patch.object(meta_txn, "FULL_COMPARES", 8), patch.object(restore, "_swap_some", swap_slowly):
+    swap, stalled_at = restore.swap_some, []
+    with patch.object(meta_txn, "FULL_COMPARES", 8), patch.object(restore, "swap_some", swap_slowly):
         story.admin.restore_backup(SPARE / "swapped", replace=True)
     story.wait(lambda: results)
     wrong = {name: results[name] for name, (_, right) in CALLS.items() if results[name] != right}

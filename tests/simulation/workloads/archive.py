@@ -296,6 +296,8 @@ class Archive(OperatingSolo):
         was_freed = operations.has_unfollowed or operations.history_freed_until > self._followed_since
         events = [each for each in self.cluster.history.events if each.action.place == self.keyspace]
         has_loss = any(each.waiver in LOSSES for each in events)
+        if self.cluster.history.has_changed_kind(self.keyspace, since=self._followed_since):
+            return True
         return is_short_of_room or (was_freed and "cursor" in warning) or has_loss or self.cluster.may_have_gone_back
 
     def _periods(self):

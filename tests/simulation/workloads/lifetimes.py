@@ -61,7 +61,7 @@ class Lifetimes(OperatingSolo):
 
     def _resume_late(self):
         """A cursor that is nearly `keep` old gives exactly the changes since."""
-        keys_only = rng.random() < 0.3
+        keys_only, watched_at = rng.random() < 0.3, scheduler.peek()
         with self.db.watch(prefix="w", keep=WATCH_KEEP_S, keys_only=keys_only) as watch:
             cursor = watch.cursor
         started_at, (events, details) = scheduler.peek(), self._change()
@@ -74,7 +74,8 @@ class Lifetimes(OperatingSolo):
             with self.db.watch(prefix="w", cursor=cursor, keys_only=keys_only) as watch:
                 found = _take(watch, len(events))
         except errors.CursorExpired as error:
-            require(self._is_excused(), f"A cursor expires before its `keep`: {error!r}")
+            has_new_kind = self.cluster.history.has_changed_kind(self.keyspace, since=watched_at)
+            require(has_new_kind or self._is_excused(), f"A cursor expires before its `keep`: {error!r}")
             return
         expected = [(kind, key, None if keys_only else value) for kind, key, value in events]
         equal(sorted((e.kind, e.key, e.value) for e in found), sorted(expected), "The list of events")

@@ -22,8 +22,8 @@ DOOMED = [f"{letter}-doomed-{way}".encode() for letter in "0fmx" for way in ("ke
 """They are in the backups, and are deleted in these ways just before the lost keys are put back."""
 LOSING = {"lose_disk", "lose_machine", "revert_disk"}
 """The faults against which it helps."""
-UNDOING = {"restore_backup", "follow_backup", "forget_loss"}
-"""The operations that take `default` back, or give up its lost keys, on purpose."""
+UNDOING = {"restore_backup", "follow_backup", "forget_loss", "set_partition"}
+"""The operations that take `default` back, or give up its lost keys or its use of earlier backups, on purpose."""
 
 
 class Safekeeping:

@@ -2,7 +2,8 @@
 
 Every write is noted when a node sequences it, with the version that its key had there. So a watcher's events for a key
 must form a chain, without gaps or repeats, and at the end add up to the rows of the cluster. A watch may expire only
-with an excuse: a short `keep`, a small or freed history, a full disk, an accepted loss, or a replaced keyspace.
+with an excuse: a short `keep`, a small or freed history, a full disk, an accepted loss, a replaced keyspace,
+or a change of its kind.
 
 A watch that is caught up must have its initial rows, and the batch that was acknowledged just before `catch_up`. While
 the cluster is healthy, and once it is ready again, every watch must catch up, and name no shard as missing.
@@ -121,6 +122,8 @@ class Watchers:
     def has_excuse(self, observer):
         """Whether something has happened that may expire the cursor of a watcher."""
         if observer.may_expire or self.history_is_small or self._full_until > observer.called_at:
+            return True
+        if self.story.cluster.history.has_changed_kind(observer.keyspace, since=observer.called_at - 10):
             return True
         return self.story.operations.history_freed_until > observer.called_at or self.was_replaced(observer)
 

@@ -24,6 +24,7 @@ REPLICATION_STEPS = ["primary.held", "primary.starting", "txn.built", "txn.appli
 STEPS = [
     *COMMIT_STEPS,
     *REPLICATION_STEPS,
+    *(f"kind.{step}" for step in ["copied", "drained", "finished", "commit"]),
     *(f"source.{step}" for step in ["log", "begin", "fencing", "fenced", "commit", "committed", "drop"]),
     *(f"target.{step}" for step in ["ship", "staged", "commit", "committed", "applied", "serve"]),
     *(f"owner.{step}" for step in ["staged", "fencing", "fenced", "commit", "committed", "adopt", "serve", "drop"]),
