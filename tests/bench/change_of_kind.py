@@ -10,10 +10,12 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import batched, count
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 from xxhash import xxh3_64
 
 from shardkv import Admin
@@ -102,6 +104,15 @@ def key_of(number):
     return b"row:%010d" % number
 
 
+def nodes_cpu_s(world):
+    nodes = [psutil.Process(world.pid(name)) for name in world.records() if name.startswith("node-")]
+    total_s = 0.0
+    for process in (each for node in nodes for each in (node, *node.children())):
+        with suppress(psutil.NoSuchProcess):  # a worker that has exited counts among the children's times
+            total_s += sum(process.cpu_times()[:4])
+    return total_s
+
+
 def survey(db):
     """Return a digest of the loaded rows with their versions, and the other rows among them."""
     digest, others = xxh3_64(), {}
@@ -134,7 +145,9 @@ def change_under_writes(directory, size_bytes, replicas=3, report=print):
                 for partition in "range", "hash":
                     started, calls = time.monotonic(), callers.acknowledged.total()
                     callers.longest_s.clear()
-                    job = admin.wait_job(admin.set_partition(KEYSPACE, partition).id)
+                    cpu_s = nodes_cpu_s(world)
+                    job = admin.wait_job(admin.set_partition(KEYSPACE, partition).id, timeout=86_400)
+                    report(f"the nodes and their workers used {nodes_cpu_s(world) - cpu_s:.0f} s of CPU")
                     assert job.state == "done", job.problem
                     seconds, before = time.monotonic() - started, callers.acknowledged.copy()
                     while any(callers.acknowledged[name] < before[name] + 2 for name in names):
