@@ -13,8 +13,9 @@ class PartitionCalls:
 
     def plan_partition(self, keyspace: str, partition: Partition, *, rate_bytes_s: int = 0) -> Plan:
         """Preview `set_partition`. The plan has no moves, only the bytes to copy and the time."""
+        # `partition` comes first: that field is what makes an earlier release advise an upgrade.
         return self._connection.query(
-            "plan", Plan, kind="partition", keyspace=keyspace, partition=partition, rate_bytes_s=rate_bytes_s
+            "plan", Plan, partition=partition, kind="partition", keyspace=keyspace, rate_bytes_s=rate_bytes_s
         )
 
     def set_partition(
