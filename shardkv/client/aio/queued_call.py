@@ -1,6 +1,9 @@
 """`QueuedCall`: one call's way through the lines, until its next request has a place.
 
 Invariant: the timeout of a request begins when it has its place.
+
+The garbage collector visits all objects of a waiting call again and again, and that can be most of the cost of a large
+crowd. So a wait has few coroutines, and calls that are alike share the name of their window.
 """
 
 import asyncio
@@ -8,11 +11,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from math import inf, log2
 from typing import NoReturn
+from weakref import ref
 
 from shardkv.client.aio.place import PLACE, Place
 from shardkv.client.aio.task_age import TaskAge, start_over, task_age
-from shardkv.client.aio.window import LoopTick, Window, now, wait_in
-from shardkv.client.aio.windows import Obstacle, WindowName, Windows
+from shardkv.client.aio.window import LoopTick, Waiter, Window, now
+from shardkv.client.aio.windows import Obstacle, WindowName, Windows, shared_name
 from shardkv.errors import DeadlineExceeded, Overloaded, RouterUnavailable, ShardKVError, ShardUnavailable
 from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.transactions.inner_writes import is_inside_attempt
@@ -61,10 +65,10 @@ class QueuedCall:
         `keys`: those that may be locked. `obstacle`: what it is known to wait for.
         """
         windows = self._start()
-        name = WindowName(kind, size_class, self._class, windows.nodes_of(request), obstacle)
+        name = shared_name(kind, size_class, self._class, windows.nodes_of(request), obstacle)
         name, asked_at = self._narrow(name, request, keys), inf
         while True:
-            lines = [self._open(each, cost) for each in windows.alternatives(name)]
+            lines = tuple([self._open(each, cost) for each in windows.alternatives(name)])
             if self._is_new:
                 self._is_new = False
                 if self._is_refused(self._lines_ahead(name, lines[0], keys)):
@@ -105,6 +109,7 @@ class QueuedCall:
         """In the window of a key, only that key counts. Otherwise a crowd would soon have a window for each key."""
         place = Place(self._windows, name, window, cost, (name.obstacle,) if type(name.obstacle) is bytes else keys)
         PLACE.set(place)
+        self._age.keep()
         return place
 
     def _end(self, place: Place, error: BaseException | None) -> None:
@@ -115,35 +120,40 @@ class QueuedCall:
 
     # O16: the wait
 
-    async def _wait(self, name: WindowName, lines: Sequence[Window], cost: int, asked_at: float) -> Window | None:
+    async def _wait(self, name: WindowName, lines: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
         """Return the window in which it has got a place. None: choose again."""
         if lines[0] not in self._lines:
-            self._lines += (lines[0],)
-        turn = await self._count_as_waiting(name, wait_in(lines, cost, self._windows.tick()), asked_at)
+            self._lines += lines[:1]
+        waiter = Waiter(cost, self._windows.tick(), lines)
+        try:
+            turn = await self._start_wait(name, waiter.turn, asked_at)
+        except asyncio.CancelledError, ShardKVError:
+            waiter.give_up()
+            self._note_given_up()
+            raise
+        finally:
+            self._count_waiting(-1)
         if isinstance(turn, ShardKVError):
+            self._age.keep()
             raise self._stood_still(name, turn)
         return turn
 
-    async def _count_as_waiting[Result](self, name: WindowName, wait: Awaitable[Result], asked_at: float) -> Result:
-        """Await `wait`, at most until `queue_timeout` after `asked_at`."""
-        windows, siblings = self._windows, self._age.siblings
-        windows.waiting += 1
-        if siblings:
-            siblings.waiting += 1
+    def _start_wait[Result](self, name: WindowName, wait: Awaitable[Result], asked_at: float) -> Awaitable[Result]:
+        """Count the call as waiting, and return `wait`, limited to `queue_timeout` after `asked_at`."""
+        self._count_waiting(1)
+        return self._within_queue_timeout(name, wait, asked_at) if self._windows.queue_timeout_s else wait
+
+    def _count_waiting(self, change: int) -> None:
+        self._windows.waiting += change
+        if siblings := self._age.siblings:
+            siblings.waiting += change
+
+    async def _within_queue_timeout[Result](self, name: WindowName, wait: Awaitable[Result], asked_at: float) -> Result:
         try:
-            if not windows.queue_timeout_s:
+            async with asyncio.timeout_at(asked_at + self._windows.queue_timeout_s):
                 return await wait
-            async with asyncio.timeout_at(asked_at + windows.queue_timeout_s):
-                return await wait
-        except (asyncio.CancelledError, TimeoutError) as error:
-            self._note_given_up()
-            if isinstance(error, TimeoutError):
-                raise self._waited_too_long(name) from None
-            raise
-        finally:
-            windows.waiting -= 1
-            if siblings:
-                siblings.waiting -= 1
+        except TimeoutError:
+            raise self._waited_too_long(name) from None
 
     def _stood_still(self, name: WindowName, cause: ShardKVError) -> ShardKVError:
         """Return the error of a waiter. `cause`: that of a request ahead of it, which may have needed other shards."""
@@ -177,8 +187,9 @@ class QueuedCall:
 
     async def _refuse(self) -> NoReturn:
         start_over()
-        last, self._windows.last_refused = self._windows.last_refused, self._age.task
-        if last is not None and last() is asyncio.current_task():
+        task = asyncio.current_task()
+        last, self._windows.last_refused = self._windows.last_refused, ref(task)
+        if last is not None and last() is task:
             await asyncio.sleep(0)  # a caller that retries at once must not block the loop
         raise _overloaded("Its older calls are still waiting", "Retry later, or pass a longer `queue_timeout`.")
 

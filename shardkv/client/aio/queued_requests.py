@@ -4,7 +4,7 @@ Invariant: every kind of call waits in a window. Only calls on one key pass them
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from math import inf
 from typing import cast
@@ -12,7 +12,7 @@ from typing import cast
 from shardkv.client.aio.place import PLACE, Place, obstacle_in
 from shardkv.client.aio.queued_call import FIXED_PLACES, QueuedCall
 from shardkv.client.aio.window import Window, now
-from shardkv.client.aio.windows import FREE_BYTES, REQUEST_BYTES, ROW_BYTES, WindowName, measure
+from shardkv.client.aio.windows import FREE_BYTES, REQUEST_BYTES, ROW_BYTES, Obstacle, WindowName, measure
 from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
 from shardkv.client.core.retries import Attempts
 from shardkv.client.core.transaction_calls import ClaimCall
@@ -28,7 +28,10 @@ HOLDER_PLACES = 4096
 
 
 class QueuedRequests(QueuedCall):
-    """Call `wait` before each exchange, `note_exchanged` after it, and `leave` at the end."""
+    """Call `wait` before each exchange, `note_exchanged` after it, and `leave` at the end.
+
+    For the first exchange, `use(await turn(call), call)` can replace `wait`, and needs no `Attempts`.
+    """
 
     _place: Place | None = None
 
@@ -57,22 +60,31 @@ class QueuedRequests(QueuedCall):
             self._place = None
         elif self._place or calls[0].error is not None:
             return
-        request = _request_of(calls[0])
-        kind = calls[0].op.name if type(calls[0]) is ClientCall else type(calls[0])
-        if type(calls[0]) is ClientCall and work_of(calls[0].request()) is None:
-            self.note_begun()  # like the servers, refuse no call that keeps or frees something
-        (cost, size_class), since = measure(request), now()
-        for other in map(_request_of, calls[1:]):
-            cost += measure(other)[0]
-        keys = (calls[0].rows.keys[0],) if isinstance(calls[0], RowsCall) and calls[0].rows.keys else ()
+        since = now()
         try:
-            place = self._place = await self._take(kind, request, cost, size_class, keys, obstacle)
+            self.use(await self.turn(*calls, obstacle=obstacle), *calls)
         except ShardKVError as error:
             attempts.abort(error.with_traceback(None))  # a cycle would keep its rows until the next collection
         else:
             attempts.deadline += now() - since
-            for each in map(_request_of, calls):
-                place.mark(each)
+
+    def turn(self, call: ClientCall, *others: ClientCall, obstacle: Obstacle | None = None) -> Awaitable[Place]:
+        """Wait for one place for these calls. Raises ShardKVError if they get none."""
+        request = _request_of(call)
+        kind = call.op.name if type(call) is ClientCall else type(call)
+        if type(call) is ClientCall and work_of(call.request()) is None:
+            self.note_begun()  # like the servers, refuse no call that keeps or frees something
+        cost, size_class = measure(request)
+        for other in others:
+            cost += measure(_request_of(other))[0]
+        keys = (call.rows.keys[0],) if isinstance(call, RowsCall) and call.rows.keys else ()
+        return self._take(kind, request, cost, size_class, keys, obstacle)
+
+    def use(self, place: Place, *calls: ClientCall) -> None:
+        """Keep the place of these calls until they are answered."""
+        self._place = place
+        for call in calls:
+            place.mark(_request_of(call))
 
     def try_ahead(self, call: ClientCall) -> bool:
         """Take a place for a prefetched page, if that needs no wait. Run this in the context that sends the page."""
@@ -102,12 +114,7 @@ class QueuedRequests(QueuedCall):
         if (place := self._place) is None:
             return
         self._place = None
-        error: BaseException | None = next((call.error for call in calls if call.error is not None), None)
-        if is_cancelled:
-            error = asyncio.CancelledError()
-        elif error is None and any(call.timed_out for call in calls):
-            error = DeadlineExceeded("")
-        self._end(place, error)
+        self._end(place, asyncio.CancelledError() if is_cancelled else _failure_of(calls))
 
 
 class QueuedWatch(QueuedCall):
@@ -127,6 +134,16 @@ class QueuedWatch(QueuedCall):
             self._end(place, error)
             raise
         self._end(place, None)
+
+
+def _failure_of(calls: Sequence[ClientCall]) -> ShardKVError | None:
+    """Return the first error of these calls, or DeadlineExceeded if one of them has had no answer."""
+    timed_out = False
+    for call in calls:
+        if call.error is not None:
+            return call.error
+        timed_out |= call.timed_out
+    return DeadlineExceeded("") if timed_out else None
 
 
 def _request_of(call: ClientCall) -> Message:

@@ -21,7 +21,7 @@ from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.inner_calls import check_inner_calls
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
-from shardkv.errors import ReadOnly
+from shardkv.errors import ReadOnly, ShardKVError
 from shardkv.transactions.inner_writes import RUNNING
 from shardkv.wire.messages import Page
 
@@ -85,13 +85,21 @@ class AsyncRunner:
         if RUNNING.get():
             check_inner_calls(self._scope, [call])
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
+        windows, cost = self._transport.windows, free_cost(call)  # asyncio only
+        queued: QueuedRequests | None = None  # asyncio only
+        if cost <= windows.free_bytes:  # asyncio only
+            task_age(windows.tick).keep()  # asyncio only
+            windows.free_bytes -= cost  # asyncio only
+        else:  # asyncio only
+            cost, queued = 0, QueuedRequests(self._transport.running_windows, timeout_s)  # asyncio only
+            try:  # asyncio only
+                queued.use(await queued.turn(call), call)  # asyncio only
+            except ShardKVError as error:  # asyncio only
+                call.abort(error.with_traceback(None))  # asyncio only
+            if call.error is not None:  # asyncio only
+                raise_failure([call])  # asyncio only
         deadline = asyncio.get_running_loop().time() + timeout_s
         calls = (call,)
-        windows, cost = self._transport.windows, free_cost(call)  # asyncio only
-        if cost > windows.free_bytes:  # asyncio only
-            return await self._drive(calls, timeout_s, deadline, self._transport.exchange)  # asyncio only
-        task_age(windows.tick)  # asyncio only
-        windows.free_bytes -= cost  # asyncio only
         sessions = self._sessions if isinstance(call, WriteCall) else None
         if sessions is not None:
             sessions.lend(calls, timeout_s)
@@ -99,9 +107,21 @@ class AsyncRunner:
             await self._transport.exchange(calls, timeout_s, deadline)
             if call.state is not CallState.DONE:
                 deadline = self._transport.moved_deadline(deadline, timeout_s)  # asyncio only
-                await self._drive(calls, timeout_s, deadline, None)
+                await self._drive(
+                    calls,
+                    timeout_s,
+                    deadline,
+                    None,
+                    queued,  # asyncio only
+                )
+        except asyncio.CancelledError:  # asyncio only
+            if queued is not None:  # asyncio only
+                queued.leave(calls, is_cancelled=True)  # asyncio only
+            raise  # asyncio only
         finally:
             windows.free_bytes += cost  # asyncio only
+            if queued is not None:  # asyncio only
+                queued.leave(calls)  # asyncio only
             if sessions is not None:
                 sessions.take_back(calls)
 
@@ -118,11 +138,16 @@ class AsyncRunner:
         await self._drive(calls, timeout_s, deadline, first or self._transport.exchange)
 
     async def _drive(
-        self, calls: Sequence[ClientCall], timeout_s: float, deadline: float, exchange: Exchange | None
+        self,
+        calls: Sequence[ClientCall],
+        timeout_s: float,
+        deadline: float,
+        exchange: Exchange | None,
+        queued: QueuedRequests | None = None,  # asyncio only
     ) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
         attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
-        queued = QueuedRequests(self._transport.running_windows, timeout_s)  # asyncio only
+        queued = queued or QueuedRequests(self._transport.running_windows, timeout_s)  # asyncio only
         try:
             if exchange == self._transport.exchange:  # asyncio only
                 await queued.wait(attempts)  # asyncio only

@@ -26,30 +26,35 @@ class Heirs(msgspec.Struct, eq=False, gc=False):
 
 
 class TaskAge(msgspec.Struct, eq=False, gc=False):
-    task: ref[asyncio.Task[object]]
     began_at: float
+    task: ref[asyncio.Task[object]] | None = None
+    """None before `keep`."""
     siblings: Heirs | None = None
     """Those that it belongs to, if it has inherited `began_at`."""
     heirs: Heirs | None = None
+
+    def keep(self) -> None:
+        """Store it for the later calls and the heirs of the running task. That takes three objects, so wait first."""
+        if self.task is None and (task := asyncio.current_task()) is not None:
+            self.task = ref(task)
+            _AGE.set(self)
 
 
 _AGE: ContextVar[TaskAge | None] = ContextVar("shardkv_task_age", default=None)
 
 
 def task_age(tick: Callable[[], LoopTick]) -> TaskAge:
-    """Return the age of the running task. Call this for each call. `tick`: returns the current one."""
-    task, inherited = asyncio.current_task(), _AGE.get()
-    assert task is not None
-    if inherited is not None and inherited.task() is task:
+    """Return the age of the running task. Call this and `keep` for each call. `tick`: returns the current one."""
+    inherited = _AGE.get()
+    if inherited is not None and inherited.task is not None and inherited.task() is asyncio.current_task():
         return inherited
-    age = TaskAge(ref(task), now())
+    age = TaskAge(now())
     if inherited is not None:
         heirs = inherited.heirs = inherited.heirs or Heirs()
         if heirs.waiting and not heirs.are_complete:
             heirs.are_complete = heirs.tick is not tick()
         if not heirs.are_complete:
             heirs.tick, age.began_at, age.siblings = tick(), inherited.began_at, heirs
-    _AGE.set(age)
     return age
 
 

@@ -85,7 +85,12 @@ class BlockingRunner:
         try:
             self._transport.exchange(calls, timeout_s, deadline)
             if call.state is not CallState.DONE:
-                self._drive(calls, timeout_s, deadline, None)
+                self._drive(
+                    calls,
+                    timeout_s,
+                    deadline,
+                    None,
+                )
         finally:
             if sessions is not None:
                 sessions.take_back(calls)
@@ -102,7 +107,13 @@ class BlockingRunner:
         deadline = time.monotonic() + timeout_s
         self._drive(calls, timeout_s, deadline, first or self._transport.exchange)
 
-    def _drive(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float, exchange: Exchange | None) -> None:
+    def _drive(
+        self,
+        calls: Sequence[ClientCall],
+        timeout_s: float,
+        deadline: float,
+        exchange: Exchange | None,
+    ) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
         attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
         try:

@@ -1,6 +1,7 @@
 """Calls wait in the asyncio client. The simulation's scenarios/windows.py has the cases that depend on time."""
 
 import asyncio
+import gc
 import pkgutil
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -17,7 +18,7 @@ from shardkv.client.aio import window, windows
 from shardkv.client.aio.place import PLACE
 from shardkv.client.aio.queued_transaction import QueuedTransaction
 from shardkv.client.aio.transport import AsyncTransport
-from shardkv.client.aio.window import LoopTick, Window
+from shardkv.client.aio.window import LoopTick, Waiter, Window
 from shardkv.client.core.calls import ClientCall, PageCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, TransactionConflict
 from shardkv.limits import Limits
@@ -44,16 +45,14 @@ def new_window(size=1, patience_s=NEVER_S):
     return Window(size, NEVER_S, patience_s, adapts=True)
 
 
-async def wait_in(line, *, waited_s=0):
-    waiter = asyncio.ensure_future(window.wait_in([line], 1, LoopTick(window.now() - waited_s)))
-    await asyncio.sleep(0)
-    return waiter
+def wait_in(*lines, waited_s=0):
+    return Waiter(1, LoopTick(window.now() - waited_s), lines)
 
 
 async def test_waiters_go_oldest_first_and_no_request_passes_them():
     line = new_window()
     assert line.try_enter(1)
-    waiters = [await wait_in(line) for _ in range(3)]
+    waiters = [wait_in(line).turn for _ in range(3)]
     for number, waiter in enumerate(waiters):
         line.leave(1)
         assert not line.try_enter(1) and await waiter
@@ -75,7 +74,7 @@ async def test_the_size_follows_the_time_of_the_answers(took_s, places):
 async def test_a_line_refuses_only_new_tasks_and_only_while_it_moves_with_an_overdue_waiter():
     line, before = new_window(patience_s=5), window.now() - 1
     line.try_enter(1)
-    overdue = await wait_in(line, waited_s=6)
+    overdue = wait_in(line, waited_s=6).turn
     assert not line.refuses(inf)
     line.note_answer(0, 0)
     assert line.refuses(inf) and not line.refuses(before)
@@ -83,24 +82,22 @@ async def test_a_line_refuses_only_new_tasks_and_only_while_it_moves_with_an_ove
     assert await overdue and not line.refuses(inf)
 
 
-@pytest.mark.parametrize("ticks", range(2))
-async def test_a_cancelled_waiter_passes_its_place_on(ticks):
+@pytest.mark.parametrize("has_place", [False, True])
+async def test_a_cancelled_waiter_passes_its_place_on(has_place):
     line = new_window()
     line.try_enter(1)
-    first, second = await wait_in(line), await wait_in(line)
+    first, second = wait_in(line), wait_in(line)
+    if not has_place:
+        first.turn.cancel()
     line.leave(1)
-    for _ in range(ticks):
-        await asyncio.sleep(0)
-    if not first.cancel():
-        line.leave(1)
-    assert await second and line.load == 1 and not line.line
+    first.give_up()
+    assert second.turn.result() is line and line.load == 1 and not line.line
 
 
 async def test_a_waiter_in_several_lines_takes_one_place_and_fails_only_with_its_last_line():
     stuck, moving = lines = [Window(1, 0, NEVER_S, adapts=True) for _ in range(2)]
     assert all(line.try_enter(1) for line in lines)
-    first, second = (asyncio.ensure_future(window.wait_in(lines, 1, LoopTick(0))) for _ in range(2))
-    await asyncio.sleep(0)
+    first, second = (wait_in(*lines, waited_s=1).turn for _ in range(2))
     stuck.note_failure(DeadlineExceeded(""))
     stuck.leave(1)
     moving.leave(1)
@@ -232,6 +229,59 @@ async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
         assert db._transport.windows.by_name and db._transport.windows.free_bytes == windows.FREE_BYTES
 
 
+ON_ONE_KEY = {
+    "get": lambda db: db.get("key"),
+    "exists": lambda db: db.exists("key"),
+    "put": lambda db: db.put("key", "1"),
+    "incr": lambda db: db.incr("key"),
+    "delete": lambda db: db.delete("key"),
+}
+
+
+@pytest.mark.parametrize("name", ON_ONE_KEY)
+async def test_a_call_on_one_key_waits_with_few_objects(db, name):
+    """The garbage collector visits each of them several times. The count leaves out those of a bare task."""
+
+    async def objects_of(start):
+        gc.collect()
+        before, tasks = len(gc.get_objects()), [asyncio.ensure_future(start()) for _ in range(1000)]
+        await asyncio.sleep(0)
+        gc.collect()
+        return (len(gc.get_objects()) - before) / len(tasks), tasks
+
+    async def wait():
+        await release
+
+    async with db:
+        await db.ping()
+        db._transport.windows.free_bytes = 0  # as in a crowd
+        release = asyncio.Future()
+        bare, idle = await objects_of(wait)
+        waiting, calls = await objects_of(lambda: ON_ONE_KEY[name](db))
+        assert db._transport.windows.waiting > 950
+        release.set_result(None)
+        await asyncio.gather(*idle, *calls)
+    assert waiting - bare < 12
+
+
+@pytest.mark.parametrize("error", [Overloaded, DeadlineExceeded])
+async def test_a_put_that_gets_no_place_has_no_effect(db, monkeypatch, error):
+    async with db:
+        await db.ping()
+        db._transport.windows.free_bytes, db._transport.windows.queue_timeout_s = 0, 0.01 * (error is Overloaded)
+        with monkeypatch.context() as patch:
+            patch.setattr(Window, "try_enter", lambda *_: False)
+            put = asyncio.ensure_future(db.put("key", ""))
+            await asyncio.sleep(0)
+            if error is DeadlineExceeded:
+                (line,) = (each for each in db._transport.windows.by_name.values() if each.line)
+                next(iter(line.line)).end(OutcomeUnknown(""))
+            with pytest.raises(error, match="had no effect"):
+                await put
+        assert await db.get("key") is None
+    assert db._transport.windows.are_empty
+
+
 async def test_a_scan_that_has_begun_is_not_refused(db, monkeypatch):
     async with db:
         await db.put_many({f"{number:05}": "" for number in range(5000)})
@@ -311,18 +361,20 @@ async def test_functions_may_wait_for_each_other_and_nest(db):
     assert db._transport.windows.are_empty
 
 
-@pytest.mark.parametrize("name", ["put_many", "scan", "count", "transact"])
+@pytest.mark.parametrize("name", ["get", "put", "put_many", "scan", "count", "transact"])
 async def test_calls_that_are_cancelled_at_any_step_leave_no_place_taken(db, name):
+    start = (CALLS | ON_ONE_KEY)[name]
     async with db:
-        await CALLS[name](db)
-        calls = [asyncio.ensure_future(CALLS[name](db)) for _ in range(CROWD)]
+        await start(db)
+        db._transport.windows.free_bytes = 0  # as in a crowd
+        calls = [asyncio.ensure_future(start(db)) for _ in range(CROWD)]
         for call in calls[::2] + calls[1::2]:
             call.cancel()
             await asyncio.sleep(0)
         await asyncio.wait(calls)
         assert all(call.cancelled() or not call.exception() for call in calls)
         await async_until(lambda: db._transport.windows.are_empty)
-        await CALLS[name](db)
+        await start(db)
 
 
 async def test_closing_ends_the_calls_that_wait(db):

@@ -610,6 +610,29 @@ def crowd_waits_for_a_frozen_node_through_a_router():
     return _crowd_for_a_frozen_node(direct=False, prompt_s=0.1)
 
 
+def _put_in_a_crowd(db, prefix, number):
+    db._transport.windows.free_bytes = 0  # as behind 4,000 other calls on one key
+    return db.put(prefix + b"%d" % number, "x")
+
+
+def puts_wait_for_a_frozen_node():
+    s = Stage()
+
+    async def program(db):
+        s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
+        frozen = asyncio.ensure_future(_crowd(_put_in_a_crowd(db, s.a, number) for number in range(200)))
+        healthy = await _crowd((_put_in_a_crowd(db, s.b, number) for number in range(5)), 0.2)
+        _expect_prompt(healthy, 0.1, "A frozen node delays calls that do not need it")
+        errors = _errors(ended := await frozen)
+        expect(errors[OutcomeUnknown] < 50 < errors[DeadlineExceeded], f"Waiters are sent to a frozen node: {errors}")
+        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A line that stands still keeps its waiters.")
+
+    with network.without_slow_messages():
+        _in_client(s, program)
+    scheduler.run(3)
+    return s.end()
+
+
 def calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one():
     """The stage has only three nodes, so one counts as many. Those for `a` and `c` share the line "not b"."""
     s, windows.NODES_NAMED = Stage(), 0
@@ -671,6 +694,10 @@ def batches_wait_for_an_unavailable_shard():
 
 def batches_wait_for_an_unavailable_shard_through_a_router():
     return _crowd_for_an_unavailable_shard(_batch_in, direct=False)
+
+
+def puts_wait_for_an_unavailable_shard():
+    return _crowd_for_an_unavailable_shard(_put_in_a_crowd)
 
 
 def transactions_wait_for_an_unavailable_shard():
