@@ -2,7 +2,8 @@
 
     __main__                           runs the sections, and writes them into the page
     figures                            turns, medians and their spread, and tables
-    stores, postgres, cluster_servers  start the stores that are compared
+    stores, postgres, mongo,
+    cluster_servers                    start the stores that are compared
     interfaces/                        the CPU time of each interface, also beside another release
 
 A section is a generator that takes an `Effort`, and yields Markdown: its method, and its tables. To add one, put the

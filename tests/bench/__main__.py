@@ -5,8 +5,9 @@
     python -m tests.bench --scale 0.01 --rounds 1 --output /tmp/trial.md
 
 Use a quiet machine with 15 GB of free disk. It needs the extras `test` and `bench`, and the Debian packages postgresql,
-redis-server, etcd-server and libleveldb-dev. `failover` needs root. Each section is saved as soon as it is measured.
-One that fails keeps its old text, and the command then exits with 1.
+redis-server, etcd-server and libleveldb-dev. `sharded` needs the programs of conda-forge's `mongodb` on PATH, and
+`failover` needs root. Each section is saved as soon as it is measured. One that fails keeps its old text, and the
+command then exits with 1.
 """
 
 import argparse

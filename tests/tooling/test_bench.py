@@ -3,12 +3,13 @@
 import subprocess
 import sys
 from collections import Counter
+from importlib.util import find_spec
 
 import psutil
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import capacity, crowds, kinds, many_nodes, overload, postgres, spread
+from tests.bench import capacity, crowds, kinds, many_nodes, mongo, overload, postgres, spread
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.bench.interfaces import __main__ as interfaces
 from tests.bench.stores import BenchStore
@@ -128,6 +129,18 @@ def test_the_tails_of_both_stores_are_measured(tmp_path):
     pytest.importorskip("psycopg")
     assert bench.main(["tails", "--scale=0.005", "--rounds=1", f"--output={tmp_path}/page.md"]) == 0
     assert "| get, p99.9, ms | " in sections(tmp_path / "page.md")["tails.beside_writes"]
+
+
+@pytest.mark.long
+@pytest.mark.new_interpreters
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not (mongo.is_installed() and find_spec("pymongo")), reason="needs MongoDB and pymongo")
+@pytest.mark.parametrize("name", ["sharded.one_copy", "sharded.replicated"])
+def test_the_calls_of_both_sharded_stores_are_measured(name, tmp_path):
+    """The benchmark checks the answers, and at its end the data of both stores."""
+    assert bench.main([name, "--scale=0.005", "--rounds=1", f"--output={tmp_path}/page.md"]) == 0
+    text = sections(tmp_path / "page.md")[name]
+    assert "| by range: " in text and "| by hash: " in text and text.count("| put of a record | ") == 2
 
 
 @pytest.mark.long
