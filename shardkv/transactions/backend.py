@@ -24,7 +24,7 @@ class Backend(Protocol):
         ...
 
     def read_small(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
-        """As `read`, but a large value may be returned as an empty one."""
+        """As `read`, but a large value may be cut to `CUT_VALUE_BYTES`."""
         ...
 
     def page(self, scan: ScanRequest) -> TransactionSteps[Page]:

@@ -483,8 +483,8 @@ async def test_a_batch_reads_few_values_in_one_step_that_it_does_not_return(tmp_
     monkeypatch.setattr(row_reads, "UNWANTED_BYTES_MAX", 25_000)
     async with cold_node(tmp_path, LARGE) as node:
         await node.ask(get(1, *LARGE))
-        get_row = Mock(wraps=node.store.get_small_row)
-        monkeypatch.setattr(node.store, "get_small_row", get_row)
+        get_row = Mock(wraps=node.store.get_head)
+        monkeypatch.setattr(node.store, "get_head", get_row)
         reply = await node.ask(get(2, *LARGE, b"none", want=WANT_VERSIONS | WANT_NO_VALUES))
         assert (reply.values, get_row.call_count) == ([*[b""] * 40, None], 3)
 

@@ -6,7 +6,16 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv.wire.checks import DELETE, EXPIRE, POP, PUT
-from shardkv.wire.frames import WANT_EXISTED, WANT_NO_VALUES, WANT_SMALL_VALUES, WANT_TTLS, WANT_VERSIONS, Call, Read
+from shardkv.wire.frames import (
+    CUT_VALUE_BYTES,
+    WANT_EXISTED,
+    WANT_NO_VALUES,
+    WANT_SMALL_VALUES,
+    WANT_TTLS,
+    WANT_VERSIONS,
+    Call,
+    Read,
+)
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op, raw
 from shardkv_node.engine.tables.read_counts import BYTES_READ
 from shardkv_node.sizes.shard import ShardSize, row_of
@@ -36,7 +45,10 @@ REQUESTS = {
     "neighbors": (get(REFS), lambda reply: reply.values == [b"1"] * 20),
     "exists": (get([FIRST], WANT_TTLS | WANT_NO_VALUES), lambda reply: reply.values == [b""]),
     "versions": (get(DATA, WANT_VERSIONS | WANT_NO_VALUES), lambda reply: all(reply.versions)),
-    "small values": (get([*DATA, *REFS], WANT_SMALL_VALUES), lambda reply: reply.values == [b""] * 20 + [b"1"] * 20),
+    "small values": (
+        get([*DATA, *REFS], WANT_SMALL_VALUES),
+        lambda reply: reply.values == [value[:CUT_VALUE_BYTES] for value in (DATA | REFS).values()],
+    ),
     "count": (call(Op.COUNT, Count(b"", None)), lambda reply: CountReply.decode(reply.payload).count > 1),
     "delete_range": (
         call(Op.DELETE_RANGE, DeleteRange(b"", None, None)),

@@ -21,7 +21,8 @@ from shardkv_node.engine.tables.rows_body import LARGE_BLOCKS, START
 VALUE_BYTES_MIN = 16 * 1024
 """A smaller value costs little more to read than the index that would avoid it."""
 START_BYTES = 40
-"""Enough to see that a value is no number, and whether eviction must spare it. Part of the format."""
+"""Enough to see that a value is no number, and whether eviction must spare it. Part of the format, and of
+the protocol: see `CUT_VALUE_BYTES`."""
 HEAD_MEMORY_BYTES = 300
 
 _HEAD = struct.Struct(f"<HHIQQ{START_BYTES}s")

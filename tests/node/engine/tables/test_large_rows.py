@@ -182,7 +182,7 @@ def test_every_way_to_read_agrees_with_a_model(seed, monkeypatch):
                 row is not None,
                 row and (row[0][:40], *row[1:], len(row[0])),
             )
-            assert tablet.get_small_row(key) in (row, row and len(row[0]) >= 300 and (b"", *row[1:]))
+            assert tablet.get_head(key) in (row, row and len(row[0]) >= 300 and (row[0][:40], *row[1:]))
             assert chance.random() < 0.7 or tablet.get_row(key) == row
         for _ in range(10):
             start, stop = sorted(chance.sample(keys, 2))
