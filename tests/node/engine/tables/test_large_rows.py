@@ -1,6 +1,7 @@
 """A read opens the block of a large value only for that value, and finds the same rows as without heads."""
 
 import random
+import tracemalloc
 from contextlib import closing
 from dataclasses import replace
 from math import inf
@@ -18,7 +19,8 @@ from shardkv_node.engine.rows import source
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import large_rows, point_reads, writer
+from shardkv_node.engine.tables import large_rows, partition, point_reads, writer
+from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.large_blocks import TooManyLargeBlocks
 from shardkv_node.engine.tables.large_rows import LargeRow, decode_heads, encode_heads
 from shardkv_node.engine.tables.lookup import TableLookup
@@ -93,6 +95,34 @@ def test_a_call_that_needs_no_large_value_reads_none(tmp_path, name, small_rows)
 @pytest.mark.parametrize("name", ["neighbors", "exists", "absent keys", "count"])
 def test_nor_does_it_if_the_indexes_do_not_fit_into_the_cache(tmp_path, name, cache_bytes):
     assert bytes_read_by(CALLS[name], tmp_path, cache_bytes=cache_bytes) < LARGE
+
+
+def test_a_get_of_a_value_of_16_kib_needs_no_index_that_does_not_fit_into_the_cache(tmp_path, monkeypatch):
+    """Decoding the heads of its partition would take several times as long as the get."""
+    rows = {b"%03d" % number: VALUE[:17_000] for number in range(100)}
+    with Engine.open(tmp_path, workers=0, durability="os") as engine:
+        engine.put_many(rows)
+        engine.compact()
+    monkeypatch.setattr(BlockCache, "has_room", lambda self: False)
+    with Engine.open(tmp_path, workers=0, scrub_bytes_per_s=0, block_cache_bytes=15_000) as engine:
+        assert engine.get_many(rows) == rows
+        monkeypatch.setattr(partition, "decode_heads", decode := Mock(wraps=decode_heads))
+        assert engine.get_many(rows) == rows and decode.call_count == 0
+
+
+def test_the_cache_is_charged_for_the_heads_in_its_groups_of_rows():
+    vfs = CrashVfs()
+    table = open_table(vfs, "/t.sst", write_table(vfs, "/t.sst", {b"%03d" % n: bytes(20_000) for n in range(200)}))
+    cache = table.scan_blocks.cache
+    table.partition(0)
+    charged_bytes = cache.charged_bytes
+    tracemalloc.start()
+    try:
+        table.read(b"", None, reverse=False, rows=200, bytes_max=1 << 30)
+        held_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0 < held_bytes <= cache.charged_bytes - charged_bytes
 
 
 @pytest.mark.parametrize("name", ["neighbors", "exists", "count", "transaction"])
