@@ -127,7 +127,8 @@ class Caller:
 
     def value(self):
         number = b"%d" % self.rng.randrange(-(10**9), 10**9)
-        return self.rng.choice([number, number, number, b"", b"x" + number, b"\xff" + number * 200])
+        repeats = 2100 if number.endswith((b"0", b"5")) else 200  # a table treats 16 KiB or more apart
+        return self.rng.choice([number, number, number, b"", b"x" + number, b"\xff" + number * repeats])
 
     def ttl(self):
         return BRIEF_S if self.rng.random() < 0.2 else self.rng.randrange(10**6, 10**7)

@@ -2,15 +2,18 @@
 
 import json
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from shardkv import Admin
 from shardkv_node.engine import Engine
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.offline.store_command import store as store_command
+from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.releases import LAST, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -73,3 +76,15 @@ def test_the_last_release_repairs_a_table_that_has_lost_its_footer(tmp_path):
     assert "data block" not in str(report)
     with Engine.open(tmp_path / "repaired", workers=0) as engine:
         assert dict(engine.scan()) == ROWS
+
+
+def test_a_transaction_gets_whole_values_from_old_and_new_nodes_behind_an_old_router(tmp_path):
+    rows = {key: value for key, value in ROWS.items() if len(value) > 50} | {b"empty": b"", b"40": bytes(40)}
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
+        world.upgraded = {"node-1"}
+        world.start()
+        with world.client(timeout=90, direct=False) as db, Admin(world.addresses, timeout=90) as admin:
+            db.put_many(rows)
+            admin.compact()
+            world.upgrade("node-1")  # the restart empties its cache
+            assert db.transact(lambda tx: {key: tx.exists(key) and tx.get(key) for key in rows}) == rows

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from unittest.mock import patch
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -19,6 +20,7 @@ from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.readable_store import ReadableStore, StoreSnapshot
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, pack_u64
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tables import large_rows
 from shardkv_node.engine.tablets import cleared
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import examples
@@ -39,6 +41,12 @@ Operations = list[tuple[bytes, bytes | None, int]]
 
 Row = tuple[bytes, int, int]
 """Value, version, expiry (0: never)."""
+
+
+@pytest.fixture(autouse=True, scope="module")
+def longer_values_are_large():
+    with patch.object(large_rows, "VALUE_BYTES_MIN", 200):
+        yield
 
 
 class StoreMachine(RuleBasedStateMachine):

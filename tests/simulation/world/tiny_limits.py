@@ -75,6 +75,7 @@ COMPANIONS = {
     "COPY_BYTES_MIN": (f"{ENGINE}.compaction.flusher", "INSTALLED_TABLETS_MAX", 1),
     "_GATHER_BYTES": (f"{ENGINE}.compaction.compactor", "STEP_CHECKS", 2),
     "LARGE_BLOCK_BYTES": (f"{ENGINE}.tables.large_rows", "VALUE_BYTES_MIN", 320),
+    "LEARNED_BYTES_MAX": (f"{ENGINE}.tables.table_index", "AVOIDED_BLOCK_BYTES", 320),
     "WINDOW_BYTES_MAX": (f"{ENGINE}.tables.scan_places", "CURSOR_BYTES_MAX", 2000),
     "GROUP_BLOCKS": (f"{ENGINE}.tables.block_cache", "TABLES_PER_CACHE_MIN", 0),
 }

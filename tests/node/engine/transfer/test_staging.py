@@ -123,6 +123,18 @@ def test_a_time_to_live_is_as_long_on_a_node_with_another_clock(ahead_ms: int, s
     assert len(expected[0]) > len(expected[-1])
 
 
+def test_the_head_of_a_large_row_gets_the_shifted_expiry_too() -> None:
+    vfs, ahead, value = CrashVfs(), Clock(), random.Random(1).randbytes(17_000)
+    ahead.now_ms += 5000
+    source, target = open_at(vfs, STORE), open_at(vfs, OTHER, clock=ahead)
+    tablet = source.tablets.create(b"7")
+    write = commit_write(source, WriteRequest(tablet, [b"large"], PUT_EXPIRING, [value], expiries=NOW + 50))
+    source.freezer.flush()
+    moved = target.tablets.find(Move(vfs, source, tablet, target, NEAR).copy(b"copy"))
+    assert moved.get_head(b"large") == (value[:40], write.version, NOW + 5050)
+    assert moved.get_row(b"large") == (value, write.version, NOW + 5050)
+
+
 @pytest.mark.parametrize("seed", seeds(1, long=11))
 @pytest.mark.parametrize("place", [NEAR, FAR])
 def test_any_writes_during_a_move_are_there_afterwards_with_versions_expiries_and_tokens(seed: int, place: str) -> None:
