@@ -1,10 +1,11 @@
 """`Copier`: sends the rows of this node's old shards to the primaries of the new ones.
 
-It works in rounds. Each sends the current state of all keys that were written since the previous one, and then the next
-page of a scan. Dedupe records go the same way, but to every new shard.
+It works in rounds. Each sends the current state of the keys that have been written, and then the next page of a scan.
+Until that ends, the keys wait for a full batch. The scan leaves out what was written after its start, so no writer can
+keep it from ending. Dedupe records go the same way, but to every new shard.
 
-Invariant (K2): a key before the frontier of the scan is in `Tablet.changed`, in the running round, or the same in
-the new shard. Only one batch is in flight, so an earlier state of a key never follows a later one.
+Invariant (K2): a key that has been written is in `Tablet.changed`, in the running round, or the same in the new shard.
+Only one batch is in flight, so an earlier state of a key never follows a later one.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress
 from math import inf
 from time import monotonic
 
@@ -85,14 +87,14 @@ class _Source:
 
     tablet: Tablet
     shard: ShardDocument
+    last_version: int
+    """The highest one before its changes were noted."""
     frontier: bytes | None = b""
     """The first key that the scan has not passed. None: it has ended."""
 
     def take_changed(self) -> list[bytes]:
-        """Return the changed keys that the scan will not reach."""
         keys, self.tablet.changed = self.tablet.changed or set(), set()
-        passed = keys if self.frontier is None else filter(self.frontier.__gt__, keys)
-        return sorted(filter(is_of_write_id, passed) if self.tablet.records_of else passed)
+        return sorted(filter(is_of_write_id, keys) if self.tablet.records_of else keys)
 
 
 class _Target:
@@ -229,7 +231,8 @@ class Copier:
         for number, shard in zip([*hidden, *self.tablets], self.shards * 2, strict=True):
             tablet = store.catalog.tablets[number]
             tablet.changed = set()
-            self._sources.append(_Source(tablet, shard))
+            last_version = max([tablet.last_version, *(table.meta.max_version for table in tablet.tables())])
+            self._sources.append(_Source(tablet, shard, last_version))
 
     async def _copy(self) -> None:
         if not self._has_replicas:
@@ -240,11 +243,12 @@ class Copier:
     async def _round(self) -> None:
         started_at, waiting = monotonic(), len(self._waiters)
         self._is_awaited.clear()
-        batches = await self._send_changed()
+        source = next((each for each in self._sources if each.frontier is not None), None)
+        batches = await self._send_changed() if source is None or self._changed_keys() >= BATCH_ROWS else 0
         is_short = batches <= SHORT_ROUND_BATCHES or monotonic() - started_at <= SHORT_ROUND_S
         if is_short:
             self._fewest_keys = inf
-        if source := next((each for each in self._sources if each.frontier is not None), None):
+        if source is not None:
             await self._send_page(source)
             return
         self.is_ready, self.progress.phase = is_short, "tail"
@@ -255,6 +259,9 @@ class Copier:
             with suppress(TimeoutError):
                 async with asyncio.timeout(REST_S):
                     await self._is_awaited.wait()
+
+    def _changed_keys(self) -> int:
+        return sum(len(source.tablet.changed or ()) for source in self._sources)
 
     def _outrun(self) -> AttemptFailed:
         rate = self._rate_bytes_s() * self._copiers
@@ -309,11 +316,14 @@ class Copier:
         read = partial(read_page, [tablet], shards, source.frontier or b"", None, options, store.time_ms)
         page = await self._context.disk.run(read)
         source.frontier = page.frontier
+        is_old = [version <= source.last_version for version in page.versions or ()]
+        keys, values = [*compress(page.keys, is_old)], [*compress(page.values, is_old)]
+        versions, expiries = [*compress(page.versions or (), is_old)], [*compress(page.expiries or (), is_old)]
         if tablet.records_of:
-            rows = zip(page.keys, page.values, page.expiries or (), strict=True)
+            rows = zip(keys, values, expiries, strict=True)
             await self._send(_Batch(records=[row for row in rows if is_of_write_id(row[0])]))
         else:
-            await self._send(batch := _Batch(page.keys, page.values, page.versions or [], page.expiries or []))
+            await self._send(batch := _Batch(keys, values, versions, expiries))
             self.progress.add(batch.size)
             self.progress.bytes_total = max(self.progress.bytes_total, self.progress.bytes_done)
 
@@ -352,7 +362,7 @@ class Copier:
         while True:
             await asyncio.sleep(WATCH_INTERVAL_S)
             self.steps += monotonic() < self.progress.limited_until
-            keys = self.progress.lag + sum(len(source.tablet.changed or ()) for source in self._sources)
+            keys = self.progress.lag + self._changed_keys()
             if self._is_paused():
                 if keys > CHANGED_KEYS_MAX:
                     raise AttemptFailed("Too many keys were written while the job was paused.")
