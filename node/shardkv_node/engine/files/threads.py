@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable
 
 
-def start_thread(run: Callable[[], None], name: str) -> threading.Thread | None:
+def start_thread(run: Callable[[], object], name: str) -> threading.Thread | None:
     """Start a daemon thread. Returns None if the system allows no more threads now."""
     thread = threading.Thread(target=run, name=name, daemon=True)
     try:

@@ -1,16 +1,19 @@
 """The workers of a node take only idle cores, but their jobs finish on a busy machine too."""
 
+import errno
 import os
 import queue
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, closing, contextmanager
+from itertools import count
 
 import psutil
 import pytest
 
 from shardkv_node.engine.compaction import worker_priority
-from shardkv_node.engine.compaction.worker_process import worker_command
+from shardkv_node.engine.compaction.worker_process import WorkerProcess, worker_command
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from tests.node.engine.store_driver import commit, scan
@@ -85,3 +88,36 @@ def test_a_node_under_a_quota_flushes_while_it_is_written_to(tmp_path):
             return db.status()["nodes"]["node-1"]["engine"]["flushes"] >= 5
 
         until(has_flushed, timeout_s=60)
+
+
+@pytest.mark.long
+def test_nothing_waits_for_a_starved_worker_to_exit(tmp_path, monkeypatch):
+    """A killed worker needs a core to exit, which takes over ten seconds beside four busy programs."""
+    monkeypatch.setattr(worker_priority, "leave_idle_policy", lambda pid: False)
+    monkeypatch.setattr(worker_priority, "core_use", lambda pid: (0.0, True))
+    with ExitStack() as stack:
+        store, flush = stack.enter_context(node_store(tmp_path, ["sleep", "1000"]))
+        feeder = store.jobs.runner._workers["flush"]
+        starved = feeder._started_process()._process
+        stack.callback(starved.kill)
+        starved.kill, feeder._command = lambda: None, ()
+        flush()
+        store.close()
+        assert starved.poll() is None
+
+
+def test_a_worker_stays_watched_after_a_check_has_failed(monkeypatch):
+    checks, starved = count(), threading.Event()
+
+    def core_use(pid):
+        if next(checks) == 2:
+            raise OSError(errno.EMFILE, "Too many open files")
+        return 0.0, True
+
+    monkeypatch.setattr(worker_priority, "core_use", core_use)
+    monkeypatch.setattr(worker_priority, "CHECK_INTERVAL_S", 0.001)
+    worker = WorkerProcess(("sleep", "1000"), starved.set)
+    try:
+        assert starved.wait(10)
+    finally:
+        worker.stop()
