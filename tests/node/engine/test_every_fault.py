@@ -2,11 +2,14 @@
 
 import errno
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from shardkv.errors import Corruption, StoreMismatch, UnsupportedFormat
+from shardkv_node.engine.compaction import flusher
 from shardkv_node.engine.files import filenames
+from shardkv_node.engine.store import Store
 from tests.node.engine import change_workload as changes
 from tests.node.engine import tablet_workload as tablets
 from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_everything, keep_nothing, keep_some
@@ -94,6 +97,23 @@ def test_every_operation_on_tablets_that_come_part_and_join_fails_once_or_from_t
         for keep in (keep_everything, keep_nothing):
             context = f"operation {n} failed: {clean.journal[n - 1]}; {keep.__name__}"
             tablets.check(vfs.crash(keep), driver, context=context)
+
+
+@pytest.fixture
+def stepped(monkeypatch):
+    """Install each flush as a node does, in steps: here one for each tablet."""
+    monkeypatch.setattr(flusher, "INSTALLED_TABLETS_MAX", 1)
+    monkeypatch.setattr(Store, "open", partial(Store.open, later=lambda step: step()))
+
+
+@pytest.mark.parametrize("percent", [0, 70])
+def test_a_crash_before_every_operation_of_flushes_in_steps(stepped, percent):
+    test_a_crash_before_every_operation_on_tablets_that_come_part_and_join(percent)
+
+
+@pytest.mark.parametrize("sticky", [False, True])
+def test_every_operation_of_flushes_in_steps_fails_once_or_from_then_on(stepped, sticky):
+    test_every_operation_on_tablets_that_come_part_and_join_fails_once_or_from_then_on(errno.EIO, sticky)
 
 
 @pytest.mark.parametrize("kind", ["log", "table", "manifest", "pointer and identity"])
