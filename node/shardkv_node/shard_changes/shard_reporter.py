@@ -238,7 +238,6 @@ class ShardReporter:
     def _measure_sizes(self, served: dict[int, tuple[int, int]], until: float) -> None:
         if not self._unmeasured:
             self._unmeasured = list(served)
-        self._sampler.start_round()
         left_max = len(self._unmeasured) - MEASURED_SHARDS_MIN
         while self._unmeasured and (len(self._unmeasured) > left_max or monotonic() < until):
             shard = self._unmeasured.pop()
@@ -267,12 +266,12 @@ class ShardReporter:
     def _live_rows(self, shard: int, number: int, stats: _ShardStats) -> LiveRows:
         """Return the samples of a shard. If they are out of date, measure it again once they are not."""
         tablet = self._store.tablets.find(number)
-        if stats.live_rows is None or stats.live_rows.tablet is not tablet:
-            stats.live_rows = LiveRows(tablet)
-            self._sampler.try_at_once(stats.live_rows)
-        if not stats.live_rows.is_current:
-            self._sampler.request(stats.live_rows, partial(self._measure_size, shard, number, stats))
-        return stats.live_rows
+        rows = stats.live_rows if stats.live_rows is not None and stats.live_rows.tablet is tablet else LiveRows(tablet)
+        if not rows.is_current:
+            measure = partial(self._measure_size, shard, number, stats)
+            self._sampler.request(rows, measure, is_new=rows is not stats.live_rows)
+        stats.live_rows = rows
+        return rows
 
     def _update_middle(self, rows: LiveRows, written_bytes: int, stats: _ShardStats) -> None:
         now = monotonic()
@@ -302,12 +301,19 @@ class ShardReporter:
         with suppress(TimeoutError):
             async with asyncio.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
                 await self._reconciler.wait_carried_out(request.revision)
+        if request.shards is None:
+            self._measure_new_shards()
+            await self._sampler.hurry()
         return {"report": self.report(request.shards), "replication": self._replication()}
+
+    def _measure_new_shards(self) -> None:
+        if self._stats.keys() != self._ownership.shards.keys():
+            self._measure_shards()
 
     def report(self, only: list[int] | None = None) -> NodeReport:
         """Return the report of this node, with the sizes of all shards or `only` of these."""
-        if only is None and self._stats.keys() != self._ownership.shards.keys():
-            self._measure_shards()
+        if only is None:
+            self._measure_new_shards()
         served = self._stats if only is None else [each for each in only if self._ownership.epoch_of(each) is not None]
         me, ages = self._context.me(), ages_in_doubt(self._context.committer.claims)
         return NodeReport(
