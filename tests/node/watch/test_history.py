@@ -10,7 +10,7 @@ import pytest
 from shardkv.errors import CursorExpired
 from shardkv.wire.spans import contains
 from shardkv.wire.watch import DELETE as DELETED
-from shardkv.wire.watch import EXPIRE, WatchPart, WatchRequest
+from shardkv.wire.watch import EXPIRE, UNDONE, WatchPart, WatchRequest
 from shardkv.wire.watch import PUT as WRITTEN
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
@@ -165,6 +165,29 @@ def test_every_cursor_gets_its_own_changes_after_a_shard_has_shed_the_others(tmp
     for part in WatchPart(b"c", None, position), WatchPart(b"m", None, position, None, (version - 1, b"x")):
         with pytest.raises(CursorExpired):  # it has tokens whose changes are gone; its last event never happened
             changes_after(part)
+    store.close()
+
+
+def test_a_shard_that_has_shed_still_tells_a_follow_that_its_writes_were_undone(tmp_path):
+    """Otherwise a standby would take the loss for a trimmed history, and copy it instead of pausing."""
+    store = open_store(tmp_path / "store")
+    history = recording(store, 5)
+    keep_up(store, history, record=[(b"", None, 10_000, FUTURE_MS)])
+    commit(store, history.tablet.number, [(b"a", b"before the snapshot")])
+    lost = WatchPart(b"m", None, (5, history.position()[1] + 3))
+    store.close()
+    store = open_store(tmp_path / "store")
+    commit(store, recording(store, 5).tablet.number, [(b"a", b"after it was put back")])
+    history = recording(store, 6, (b"m", None))
+    keep_up(store, history)
+    request = WatchRequest(b"", None, [], False, 10_000, 0, 0, reader=b"follow")
+    for _ in ("before it sheds", "after"):
+        with pytest.raises(CursorExpired) as expired:
+            HistoryReader(store, history).follow(request, lost, history.position(), 1000)
+        assert expired.value.detail.get(UNDONE)
+        page = store.scan_page([history.tablet.records.number], stored.CHANGES, stored.change_key(6, 0, 0), limit=9)
+        step = shed(history, page)
+        keep_up(store, history, trim=step.deleted, rewrite=step.skip_rows)
     store.close()
 
 
