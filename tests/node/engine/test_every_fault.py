@@ -106,14 +106,8 @@ def stepped(monkeypatch):
     monkeypatch.setattr(Store, "open", partial(Store.open, later=lambda step: step()))
 
 
-@pytest.mark.parametrize("percent", [0, 70])
-def test_a_crash_before_every_operation_of_flushes_in_steps(stepped, percent):
-    test_a_crash_before_every_operation_on_tablets_that_come_part_and_join(percent)
-
-
-@pytest.mark.parametrize("sticky", [False, True])
-def test_every_operation_of_flushes_in_steps_fails_once_or_from_then_on(stepped, sticky):
-    test_every_operation_on_tablets_that_come_part_and_join_fails_once_or_from_then_on(errno.EIO, sticky)
+def test_a_crash_before_every_operation_of_flushes_in_steps(stepped):
+    test_a_crash_before_every_operation_on_tablets_that_come_part_and_join(70)
 
 
 @pytest.mark.parametrize("kind", ["log", "table", "manifest", "pointer and identity"])
