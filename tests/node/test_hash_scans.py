@@ -12,7 +12,7 @@ from tests.node.world import call, error_of, serving
 async def test_only_scans_of_several_shards_count_and_their_share_fades(tmp_path, monkeypatch):
     async def share_after(op, request):
         assert error_of(await world.ask(call(op, request))) is None
-        reporter._measure_hash_scans(shard_reporter.MEAN_S)
+        reporter.hash_scans.measure(shard_reporter.MEAN_S)
         return reporter.report().hash_scans
 
     def many(places):

@@ -110,6 +110,26 @@ class _ShardStats:
     mean_ops: _Mean = field(default_factory=_Mean)
 
 
+class _KeyspaceMeans:
+    """The mean rate of an amount in each keyspace."""
+
+    def __init__(self) -> None:
+        self.take: Callable[[], Mapping[str, float]] = dict
+        """Returns the amounts since its last call."""
+        self._means: dict[str, _Mean] = {}
+
+    def measure(self, seconds: float) -> None:
+        amounts = self.take()
+        for keyspace in {*amounts, *self._means}:
+            mean = self._means.setdefault(keyspace, _Mean(covered_s=MEAN_S))
+            mean.add(amounts.get(keyspace, 0.0), seconds)
+            if keyspace not in amounts and mean.rate < REPORTED_SHARE_MIN:
+                del self._means[keyspace]
+
+    def rates(self) -> dict[str, float]:
+        return {name: mean.rate for name, mean in self._means.items() if mean.rate >= REPORTED_SHARE_MIN}
+
+
 class ShardReporter:
     """The reports of one node. Call `measure` about once per second."""
 
@@ -144,9 +164,7 @@ class ShardReporter:
         """Returns the progress of changes of kind."""
         self.evicted_keys: Mapping[str, int] = {}
         self.full_keyspaces: Callable[[], list[str]] = list
-        self.hash_scan_seconds: Callable[[], dict[str, float]] = dict
-        """Returns the time of scans of all shards since its last call, by keyspace."""
-        self._hash_scans: dict[str, _Mean] = {}
+        self.hash_scans, self.parted_commits = _KeyspaceMeans(), _KeyspaceMeans()
         self.slowdowns: list[str] = []
         self._disk_use: dict[str, Any] = {}
         self._waiting = Tasks()
@@ -172,7 +190,8 @@ class ShardReporter:
             busy_s = self._busy_seconds(cpu_s - self._cpu_s, now - self._cpu_at)
             self._busy.add(min(busy_s, now - self._cpu_at), now - self._cpu_at)
             self._measure_load(busy_s, now - self._cpu_at)
-            self._measure_hash_scans(now - self._cpu_at)
+            self.hash_scans.measure(now - self._cpu_at)
+            self.parted_commits.measure(now - self._cpu_at)
         self._cpu_s = cpu_s
         self._cpu_at = now
         self._load_splits = {}
@@ -209,14 +228,6 @@ class ShardReporter:
         loaded_s = max(busy_s, (self._disk_reads - before) / FULL_LOAD_DISK_READS_S)
         self._load = loaded_s / seconds
         self._mean_load.add(loaded_s, seconds)
-
-    def _measure_hash_scans(self, seconds: float) -> None:
-        used_s = self.hash_scan_seconds()
-        for keyspace in {*used_s, *self._hash_scans}:
-            mean = self._hash_scans.setdefault(keyspace, _Mean(covered_s=MEAN_S))
-            mean.add(used_s.get(keyspace, 0.0), seconds)
-            if keyspace not in used_s and mean.rate < REPORTED_SHARE_MIN:
-                del self._hash_scans[keyspace]
 
     def _measure_shards(self) -> None:
         served = self._ownership.request_counts()
@@ -343,7 +354,8 @@ class ShardReporter:
             evicted_keys=dict(self.evicted_keys),
             full_keyspaces=self.full_keyspaces(),
             slowdowns=self.slowdowns,
-            hash_scans={name: mean.rate for name, mean in self._hash_scans.items() if mean.rate >= REPORTED_SHARE_MIN},
+            hash_scans=self.hash_scans.rates(),
+            parted_commits=self.parted_commits.rates(),
             damaged=self._damaged_shards(),
             **self._disk(),
             **(self._disk_use or self.disk_use()),

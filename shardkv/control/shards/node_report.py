@@ -229,3 +229,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     """By hash keyspace: the part of `busy` that went to scans of all its shards."""
     full_keyspaces: list[str] = []
     """The keyspaces in which it has refused the last write that needed room, and would again."""
+    parted_commits: dict[str, float] = {}
+    """By range keyspace: its commits per second across shards, whose keys a hash keyspace would keep in one."""

@@ -25,9 +25,9 @@ from shardkv.control.status.copy_advice import disk_problem
 from shardkv.control.status.damage_advice import damaged_shards
 from shardkv.control.status.diagnosis import with_findings
 from shardkv.control.status.findings import coded
-from shardkv.control.status.hash_scan_notes import hash_scan_notes
 from shardkv.control.status.job_progress import job_progress, resized_shards
 from shardkv.control.status.keyspace_sizes import size_fields
+from shardkv.control.status.kind_notes import kind_notes
 from shardkv.control.status.launcher_status import LauncherReport
 from shardkv.control.status.link_advice import link_problems
 from shardkv.control.status.log_notes import log_notes
@@ -291,7 +291,7 @@ def describe_status(
         *gathering_notes(topology),
         *name_notes(nodes),
         *slowdown_notes(cluster),
-        *hash_scan_notes(cluster),
+        *kind_notes(cluster),
         *lease_notes(nodes, is_on=cluster.settings.read_leases),
     ]
     findings = [

@@ -8,14 +8,15 @@ from unittest.mock import patch
 
 from pydantic import AliasChoices, BaseModel, Field
 
-from shardkv import InvalidRecord, Table, TableMismatch, UniqueViolation, errors
+from shardkv import Client, InvalidRecord, Table, TableMismatch, UniqueViolation, errors
+from shardkv.control.status import kind_notes
 from shardkv.tables.aio import agreement, note_feed
 from shardkv.tables.aio.inserts import NEW_RECORDS_MIN
-from tests.simulation.story import Story
+from tests.simulation.story import Story, expect
 from tests.simulation.workloads.programs import Program
 from tests.simulation.workloads.tables import Item, RankedItem, TableUsers
 from tests.simulation.world import scheduler
-from tests.simulation.world.cluster import Shape
+from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import rng
 
 FREEZES_S = 0.05, 0.5, 4, 12, 45
@@ -342,3 +343,26 @@ def field_of_a_unique_index_is_renamed():
         users.expect(await db.table(users.older).index("code").get("z"), "The index hides a record.")
 
     return _play(script, size=1, has_writers=False)
+
+
+def status_advises_a_hash_for_puts_that_span_ranges():
+    story = Story(Shape(nodes=2, replicas=1, shards=2))
+    story.clients.stop()
+    story.admin.create_keyspace("shop", partition="range", split_at=[b"m"])
+
+    def is_noted():
+        return any("commits a second span shards" in note for note in story.admin.status().notes)
+
+    def write(*keys):
+        for number in range(10):
+            db.transact(lambda tx, number=number: tx.put_many({key % number: "v" for key in keys}))
+        scheduler.run(3)
+
+    with Client(ROUTERS, keyspace="shop") as db, patch.object(kind_notes, "NOTED_COMMITS_S", 0.1):
+        write("a{%d}", "b{%d}")
+        write("a{%d}", "z{other%d}")
+        expect(not is_noted(), "A hash would not help these commits.")
+        write("a{%d}", "z{%d}")
+        expect(is_noted(), "The status does not advise a hash.")
+    story.admin.drop_keyspace("shop")
+    return story
