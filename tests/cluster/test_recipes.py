@@ -18,7 +18,9 @@ SECTIONS = [(page, section) for page, (_, *sections) in PAGES.items() for sectio
 @pytest.fixture(scope="module")
 def url_of(shared_cluster: ClusterWorld) -> Callable[[str], str]:
     """Return the URL that replaces the address on a page. Each page has its own keyspace."""
-    return functools.cache(lambda page: f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=4)}")
+    return functools.cache(
+        lambda page: f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace('range', shards=4)}"
+    )
 
 
 @pytest.fixture

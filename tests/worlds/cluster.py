@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
@@ -110,6 +111,11 @@ class ClusterWorld:
         with Admin(self.address) as admin:
             admin.create_keyspace(name, partition=partition, shards=shards)
         return name
+
+    def either_keyspace(self, *, shards: int) -> str:
+        """`new_keyspace` of a kind that the test's name decides, so that a file covers both in the time of one."""
+        is_odd = zlib.crc32(os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0].encode()) % 2
+        return self.new_keyspace("hash" if is_odd else "range", shards=shards)
 
     def records(self) -> dict[str, dict[str, Any]]:
         """The launcher's record of each process, by name."""

@@ -8,7 +8,7 @@ from shardkv import Client
 @pytest.fixture
 def url(shared_cluster):
     """The URL of an empty keyspace."""
-    return f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=2)}"
+    return f"shardkv://{shared_cluster.address}/{shared_cluster.either_keyspace(shards=2)}"
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def url(shared_cluster):
-    return f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=2)}"
+    return f"shardkv://{shared_cluster.address}/{shared_cluster.either_keyspace(shards=2)}"
 
 
 @pytest.fixture

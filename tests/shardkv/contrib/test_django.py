@@ -46,7 +46,7 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def url(shared_cluster):
-    return f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=3)}"
+    return f"shardkv://{shared_cluster.address}/{shared_cluster.either_keyspace(shards=3)}"
 
 
 @pytest.fixture

@@ -45,7 +45,7 @@ def db(request, form, tmp_path):
     cluster = request.getfixturevalue("shared_cluster")
     options = {"connections_max": 1} if form == "blocking" else {}
     with clients_in(form) as connect:
-        yield connect(cluster.address, keyspace=cluster.new_keyspace(shards=2), timeout=60, **options)
+        yield connect(cluster.address, keyspace=cluster.either_keyspace(shards=2), timeout=60, **options)
 
 
 @pytest.fixture

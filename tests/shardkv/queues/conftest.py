@@ -12,7 +12,7 @@ def pytest_generate_tests(metafunc):
 
 @pytest.fixture(scope="package")
 def keyspace(shared_cluster):
-    return shared_cluster.new_keyspace(shards=2)
+    return shared_cluster.new_keyspace("range", shards=2)
 
 
 @pytest.fixture

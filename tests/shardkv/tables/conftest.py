@@ -41,4 +41,4 @@ def engine(request, form, tmp_path):
 @pytest.fixture
 def options(shared_cluster):
     """The arguments for clients of one new keyspace."""
-    return {"addresses": shared_cluster.address, "keyspace": shared_cluster.new_keyspace(shards=3)}
+    return {"addresses": shared_cluster.address, "keyspace": shared_cluster.either_keyspace(shards=3)}

@@ -9,7 +9,7 @@ def pytest_generate_tests(metafunc):
 
 @pytest.fixture(scope="package")
 def keyspace(shared_cluster):
-    return shared_cluster.new_keyspace(shards=3)
+    return shared_cluster.new_keyspace("range", shards=3)
 
 
 @pytest.fixture
