@@ -210,9 +210,6 @@ class RecordBuilder(ABC):
         ]
         """The indexed fields whose values may be wrong although they have the kind of their field."""
         self._has_history = bool(history.types)
-        kinds = {field.kind for field in self._fields.values()}
-        self._checks_all = self._has_history and not self._is_export and "json" not in kinds
-        """Whether every value is decoded on its way into a record. Other JSON is only passed on."""
         self._ignored = {*map(folded, options.ignore)}
         self._chosen = {*map(folded, options.columns)}
         self._field_names: dict[str, str | None] = {}
@@ -253,7 +250,7 @@ class RecordBuilder(ABC):
         self, batch: TableBatch, documents: list[bytes], numbers: Sequence[int], expiries: Sequence[int | None]
     ) -> None:
         """`expiries`: None for a row without that column."""
-        ids = None if self._unchecked else id_column_in(self._schema, documents, is_valid=self._checks_all)
+        ids = None if self._unchecked else id_column_in(self._schema, documents)
         ids = ids or list(map(self._checked_id, documents, numbers, strict=True))
         batch.keys += map(self._schema.keys.prefix.__add__, ids)
         batch.values += documents

@@ -4,12 +4,11 @@ Invariant: each function returns what its twin for one record would, or None. Af
 which handles every other case, and has the errors.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import date, datetime
-from functools import lru_cache
 from itertools import repeat
-from operator import add, attrgetter, itemgetter
+from operator import add, itemgetter
 from typing import Any
 from uuid import UUID
 
@@ -36,27 +35,19 @@ def id_column(table: TableSchema[Any], keys: Sequence[tuple[Any, ...]]) -> list[
     return [*map(table.id, keys)]
 
 
-def id_column_in(table: TableSchema[Any], values: list[bytes], *, is_valid: bool = False) -> list[bytes] | None:
-    """Return the id that the key fields in the JSON of each record give. `is_valid`: as for `position_columns`."""
-    parts = _columns_in(table.declared.key, values, is_valid=is_valid)
+def id_column_in(table: TableSchema[Any], values: list[bytes]) -> list[bytes] | None:
+    """Return the id that the key fields in the JSON of each record give."""
+    parts = _columns_in(table.declared.key, values)
     if parts is None or any(NONE in column for column in parts.values()):
         return None
     return join_columns([parts[field] for field in table.declared.key], tag=table.declared.tag)
 
 
 def position_columns(
-    table: TableSchema[Any],
-    indexes: dict[str, IndexDefinition],
-    record_ids: list[bytes],
-    values: list[bytes],
-    *,
-    is_valid: bool = False,
+    table: TableSchema[Any], indexes: dict[str, IndexDefinition], record_ids: list[bytes], values: list[bytes]
 ) -> dict[str, list[bytes]] | None:
-    """Return, by index, the one position that `positions_in` gives the JSON of each record.
-
-    `is_valid`: `parse_document` is known to accept each value, so that only the needed fields are decoded.
-    """
-    parts = _columns_in({field for index in indexes.values() for field in index.fields}, values, is_valid=is_valid)
+    """Return, by index, the one position that `positions_in` gives the JSON of each record."""
+    parts = _columns_in({field for index in indexes.values() for field in index.fields}, values)
     if parts is None:
         return None
     return {
@@ -65,34 +56,18 @@ def position_columns(
     }
 
 
-def _columns_in(
-    fields: Collection[KeyField], values: list[bytes], *, is_valid: bool
-) -> dict[KeyField, list[str]] | None:
+def _columns_in(fields: Collection[KeyField], values: list[bytes]) -> dict[KeyField, list[str]] | None:
     if any(field.path for field in fields):
         return None
-    if not fields:
-        return {}
-    names = tuple(sorted({field.name for field in fields}))
     try:
-        if is_valid:
-            rows = [*map(_decoder_of(names), values)]
-            columns = {name: [*map(attrgetter(f"f{at}"), rows)] for at, name in enumerate(names)}
-        else:
-            documents = [*map(decode_document, values)]
-            columns = {name: [*map(itemgetter(name), documents)] for name in names}
-        return {field: _parts_in(field, columns[field.name]) for field in fields}
+        documents = [*map(decode_document, values)] if fields else []
+        return {field: _parts_in(field, documents) for field in fields}
     except InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError:
         return None
 
 
-@lru_cache(maxsize=256)
-def _decoder_of(names: tuple[str, ...]) -> Callable[[bytes], Any]:
-    """Return a function that decodes only these fields, as f0, f1 and so on. Raises ValueError for unusual names."""
-    renamed = {f"f{at}": name for at, name in enumerate(names)}
-    return msgspec.json.Decoder(msgspec.defstruct("Fields", [*renamed], rename=renamed, gc=False)).decode
-
-
-def _parts_in(field: KeyField, values: list[Any]) -> list[str]:
+def _parts_in(field: KeyField, documents: list[dict[str, Any]]) -> list[str]:
+    values = [*map(itemgetter(field.name), documents)]
     if field.folded or (field.kind == "number" and str in map(type, values)):
         return [*map(field.part_of_json, values)]
     if field.kind in _COLUMN_TYPES:

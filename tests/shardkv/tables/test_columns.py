@@ -5,6 +5,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from uuid import UUID
 
+import msgspec
 import pytest
 
 from shardkv import InvalidArgument, InvalidRecord, KeyTooLarge, Table, UniqueViolation
@@ -88,6 +89,18 @@ def test_one_wrong_record_among_many_is_refused(engine, last, error):
     with pytest.raises(error):
         orders.put_many([*MANY, last])
     assert orders.count() == 1
+
+
+def test_json_that_no_reader_could_index_is_refused_among_many(engine):
+    class Event(msgspec.Struct):
+        id: int
+        code: str
+        body: msgspec.Raw
+
+    events = engine.table(Table("events", Event, key="id", unique={"code": "code"}))
+    with pytest.raises(InvalidArgument, match="out of range"):
+        events.put_many([Event(number, str(number), msgspec.Raw(b"1e999")) for number in range(10)])
+    assert events.count() == 0
 
 
 def test_records_that_exist_or_come_twice_leave_no_stale_entries(engine):
