@@ -12,14 +12,7 @@ from itertools import chain
 from math import inf
 from typing import Any
 
-from shardkv.errors import (
-    AuthError,
-    BatchTooLarge,
-    ConditionFailed,
-    InvalidArgument,
-    KeyTooLarge,
-    ValueTooLarge,
-)
+from shardkv.errors import AuthError, ConditionFailed, RequestError, TryAgain
 from shardkv.layers.aio import AsyncRawStore
 from shardkv.tables.aio.definitions import guarded_copy
 from shardkv.tables.aio.writes import RecordPut, entry_ttl, needs_only_absence, new_rows, put_records
@@ -53,12 +46,16 @@ def count_new(store: AsyncRawStore, table: TableSchema[Any], count: int) -> None
 
 
 async def try_insert(store: AsyncRawStore, table: TableSchema[Any], puts: Sequence[RecordPut]) -> bool:
-    """Store records if all of them are new, and return whether it has done so."""
-    with suppress(ConditionFailed, InvalidArgument, KeyTooLarge, ValueTooLarge, BatchTooLarge, AuthError):
-        if puts and await _insert(store, table, puts):
-            return True
-    count_new(store, table, 0)
-    return False
+    """Store records if all of them are new, and return whether it has done so. Raises OutcomeUnknown."""
+    is_stored = False
+    try:
+        # Even an outage is no result: a record that exists may not need the shards of its unique entries.
+        with suppress(ConditionFailed, RequestError, TryAgain, AuthError):
+            is_stored = bool(puts) and await _insert(store, table, puts)
+    finally:
+        if not is_stored:
+            count_new(store, table, 0)
+    return is_stored
 
 
 async def _insert(store: AsyncRawStore, table: TableSchema[Any], puts: Sequence[RecordPut]) -> bool:

@@ -7,14 +7,7 @@ from itertools import chain
 from math import inf
 from typing import Any
 
-from shardkv.errors import (
-    AuthError,
-    BatchTooLarge,
-    ConditionFailed,
-    InvalidArgument,
-    KeyTooLarge,
-    ValueTooLarge,
-)
+from shardkv.errors import AuthError, ConditionFailed, RequestError, TryAgain
 from shardkv.layers.blocking import RawStore
 from shardkv.tables.blocking.definitions import guarded_copy
 from shardkv.tables.blocking.writes import RecordPut, entry_ttl, needs_only_absence, new_rows, put_records
@@ -48,12 +41,16 @@ def count_new(store: RawStore, table: TableSchema[Any], count: int) -> None:
 
 
 def try_insert(store: RawStore, table: TableSchema[Any], puts: Sequence[RecordPut]) -> bool:
-    """Store records if all of them are new, and return whether it has done so."""
-    with suppress(ConditionFailed, InvalidArgument, KeyTooLarge, ValueTooLarge, BatchTooLarge, AuthError):
-        if puts and _insert(store, table, puts):
-            return True
-    count_new(store, table, 0)
-    return False
+    """Store records if all of them are new, and return whether it has done so. Raises OutcomeUnknown."""
+    is_stored = False
+    try:
+        # Even an outage is no result: a record that exists may not need the shards of its unique entries.
+        with suppress(ConditionFailed, RequestError, TryAgain, AuthError):
+            is_stored = bool(puts) and _insert(store, table, puts)
+    finally:
+        if not is_stored:
+            count_new(store, table, 0)
+    return is_stored
 
 
 def _insert(store: RawStore, table: TableSchema[Any], puts: Sequence[RecordPut]) -> bool:
