@@ -24,6 +24,7 @@ class TimeField:
         self._all = prefix if is_index else prefix + b'"', prefix + b"\xff"  # the records follow the keys with "!"
         no_entry = b"" if is_index else b"(?!!)"
         before = rb"%s%s(?:[^#]*#){%d}[{}]?" % (re.escape(prefix), no_entry, place)
+        self._match_before = re.compile(before).match
         self._match = re.compile(rb"(%s)[\d-]{10}T[\d:.]{15}(Z?)" % before).match
 
     def zones_in(self, keys: Iterable[bytes]) -> set[bool]:
@@ -33,6 +34,11 @@ class TimeField:
     def key_of_each_kind(self, keys: Iterable[bytes]) -> dict[bool, bytes]:
         """Return one key for each result of `zones_in`."""
         return {bool(each[2]): each.string for each in filter(None, map(self._match, keys))}
+
+    def next_candidate(self, key: bytes) -> bytes:
+        """Return the lowest key after this one that could have a time. It skips those with None at the same place."""
+        before = self._match_before(key)
+        return max(key + b"\0", before[0] + b"0" if before else b"")
 
     def ranges_around(self, keys: Iterable[bytes]) -> list[tuple[bytes, bytes]]:
         """Return the range of all times that sort with the first one in `keys`, which must exist.

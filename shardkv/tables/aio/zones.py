@@ -1,7 +1,8 @@
 """Keeps times with and without a zone apart in each field of a key or an index (TABLES.md: zones).
 
 Every write is checked, so one stored time shows the kind of all. A query for the wrong hours may find nothing, so a
-client searches for such a time, until it has seen the kind that it uses. If that search fails, so does the call.
+client searches for such a time, until it has seen or written the kind that it uses. If that search fails, so does
+the call.
 
 Invariant: this adds nothing to what a transaction has read.
 """
@@ -27,7 +28,7 @@ type TimeUse = Literal["query", "lookup", "write", "migration"]
 @dataclass
 class _StoredZones:
     zones: frozenset[bool] = frozenset()
-    """Whether the times of the last search had a zone."""
+    """Whether the times of the last search had a zone; if it found none, those of the write that followed."""
     searched: asyncio.Future[None] | None = None  # asyncio only
 
 
@@ -62,6 +63,8 @@ async def check_zones(
             await search()
         if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
             raise field.mismatch(table.name, given, zones)
+        if use == "write" and not stored.zones:  # if times are cleared again, each write would search the whole index
+            stored.zones = frozenset(given)
 
 
 def _agree(given: set[bool], stored: frozenset[bool] | set[bool], use: TimeUse) -> bool:
@@ -96,7 +99,7 @@ async def _search(
             while not zones and start < stop:
                 keys = [key async for key in store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True)]
                 zones = field.zones_in(keys)
-                start = keys[-1] + b"\0" if len(keys) == SEARCH_KEYS else stop
+                start = field.next_candidate(keys[-1]) if len(keys) == SEARCH_KEYS else stop
             if zones and start < stop:
                 last = store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True, reverse=True)
                 zones |= field.zones_in([key async for key in last])

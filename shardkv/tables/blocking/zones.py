@@ -20,7 +20,7 @@ type TimeUse = Literal["query", "lookup", "write", "migration"]
 @dataclass
 class _StoredZones:
     zones: frozenset[bool] = frozenset()
-    """Whether the times of the last search had a zone."""
+    """Whether the times of the last search had a zone; if it found none, those of the write that followed."""
 
 
 class _ZonesByField(dict[object, _StoredZones]):
@@ -53,6 +53,8 @@ def check_zones(
             search()
         if not _agree(given, zones := stored.zones | field.zones_in(found) or given, use):
             raise field.mismatch(table.name, given, zones)
+        if use == "write" and not stored.zones:  # if times are cleared again, each write would search the whole index
+            stored.zones = frozenset(given)
 
 
 def _agree(given: set[bool], stored: frozenset[bool] | set[bool], use: TimeUse) -> bool:
@@ -68,7 +70,7 @@ def _search(store: RawStore, field: TimeField, ranges: list[tuple[bytes, bytes]]
             while not zones and start < stop:
                 keys = list(store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True))
                 zones = field.zones_in(keys)
-                start = keys[-1] + b"\0" if len(keys) == SEARCH_KEYS else stop
+                start = field.next_candidate(keys[-1]) if len(keys) == SEARCH_KEYS else stop
             if zones and start < stop:
                 last = store.scan(start, stop, limit=SEARCH_KEYS, keys_only=True, reverse=True)
                 zones |= field.zones_in(list(last))

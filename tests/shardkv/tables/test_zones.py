@@ -165,6 +165,34 @@ def test_a_write_finds_the_only_time_among_none(engine):
 
 
 @dataclass
+class Job:
+    id: int
+    queue: str
+    locked_until: datetime | None = None
+
+
+@pytest.mark.parametrize("tag_indexes", [(), "locked"])
+def test_writes_do_not_keep_searching_an_index_that_has_only_none(tmp_path, monkeypatch, short_searches, tag_indexes):
+    def counted(*arguments, scan=Engine.scan, **options):
+        scans.append(arguments)
+        return scan(*arguments, **options)
+
+    scans = []
+    declared = Table("jobs", Job, key="id", indexes={"locked": ("queue", "locked_until")}, tag_indexes=tag_indexes)
+    with Engine.open(tmp_path, workers=0, durability="os") as engine:
+        jobs = engine.table(declared)
+        jobs.put_many(Job(number, "ab"[number % 2]) for number in range(100))
+        monkeypatch.setattr(Engine, "scan", counted)
+        for number in range(10):
+            jobs.update(number, locked_until=AWARE)
+            jobs.update(number, locked_until=None)
+        assert len(scans) <= 6
+        jobs.update(1, locked_until=NAIVE)
+        with pytest.raises(InvalidArgument, match="got one with a zone"):
+            jobs.update(2, locked_until=AWARE)
+
+
+@dataclass
 class Reading:
     tenant: str
     device: str
