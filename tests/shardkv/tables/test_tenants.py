@@ -48,7 +48,7 @@ def test_delete_range_deletes_what_count_counts(engine, orders):
     assert [*orders.scan()] == STORED[4:7] and engine.exists(foreign) and orders.verify().ok
 
 
-@pytest.mark.parametrize("bounds", [{}, {"prefix": ""}, {"start": None}])
+@pytest.mark.parametrize("bounds", [{}, {"prefix": ""}, {"start": None}, {"start": ""}])
 def test_delete_range_refuses_to_delete_everything(orders, bounds):
     with pytest.raises(InvalidArgument, match=r"call drop\(\)"):
         orders.delete_range(**bounds)
