@@ -114,21 +114,30 @@ def test_verify(db, items, command):
 def test_verify_and_export_take_leading_values_of_the_key(db, items, command, tmp_path):
     db.delete("items:!code:007#")
     db.put("items:north%20east#a1#", "[]")
-    assert command("verify", "items", "south").text == "Checked 1 record. Found 0 problems.\n"
+    assert command("verify", "items", "south").text == "Checked 1 record with shop 'south'. Found 0 problems.\n"
     assert [command("verify", "items", *key).code for key in (["north"], ["north", 2], ["north", "x"])] == [1, 0, 2]
     assert ids(command("export", "items", "north", "-")) == [-1, 2]
-    assert command("export", "items", "north", 2, file := tmp_path / "one.csv").err == "Exported 1 record.\n"
-    assert "no record with these values" in command("export", "items", "west", file).err
+    assert command("export", "items", "north", 2, file := tmp_path / "one.csv").code == 0
+    assert "no record with shop 'west'" in command("export", "items", "west", file).err
     assert "takes at most 2 values" in command("export", "items", "north", 2, 3, file).err
     assert items.delete_range("north") == 2 and command("import", "items", file).code == 0
     assert [*items.scan("north")] == [STORED[1]]
+
+
+def test_an_export_shows_a_mistake_in_its_arguments(items, command, tmp_path, monkeypatch):
+    (folder := tmp_path / "exports").mkdir()
+    monkeypatch.chdir(folder)
+    for words in (["a.csv", "b.csv"], ["users", "-"], ["", "b.csv"]):
+        done = command("export", "items", *words)
+        assert done.code and f"no record with shop {words[0]!r}" in done.err and not [*folder.iterdir()]
+    assert command("export", "items", "north").err == "Exported 3 records to the file north.\n"
 
 
 @pytest.mark.parametrize("name", ["items.jsonl", "items.csv.gz"])
 def test_an_export_is_imported(db, items, command, tmp_path, name):
     db.put("items:1000", "of another program")
     items.put(STORED[0], ttl=1000)
-    assert command("export", "items", tmp_path / name).err == "Exported 3 records.\n"
+    assert command("export", "items", tmp_path / name).err == f"Exported 3 records to the file {tmp_path / name}.\n"
     assert "lacks the TTLs of 1 record" in command("export", "items", "-").err
     items.drop()
     items.migrate()

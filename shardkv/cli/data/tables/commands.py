@@ -216,6 +216,12 @@ def _leading(texts: Sequence[str], fields: Sequence[KeyField], null: str | None 
     return _parsed(texts, fields, null)
 
 
+def _with_values(texts: Sequence[str], fields: Sequence[KeyField]) -> str:
+    """Return the words after "records" that show which field each argument was taken for."""
+    pairs = [f"{field.describe()} {text!r:.60}" for field, text in zip(fields, texts, strict=False)]
+    return f" with {' and '.join(pairs)}" if pairs else ""
+
+
 def _parsed(texts: Sequence[str], fields: Sequence[KeyField], null: str | None = None) -> list[Any]:
     """Convert arguments. Those beyond the fields stay as they are, for the table to refuse."""
     values: list[Any] = [*texts]
@@ -260,7 +266,8 @@ def verify(target: ClientOptions, name: str, values: tuple[str, ...], *, repair:
     lines = [f"{each['kind']}: {each['key']}: {each['message']}" for each in problems]
     lines += [f"The index {index} is being changed, and was not checked." for index in report.unchecked]
     repaired = f", and repaired {report.repaired:,}" if repair else ""
-    lines.append(f"Checked {counted(report.records, 'record')}. Found {counted(report.found, 'problem')}{repaired}.")
+    checked = counted(report.records, "record") + _with_values(values, stored.definition.key)
+    lines.append(f"Checked {checked}. Found {counted(report.found, 'problem')}{repaired}.")
     show(vars(report) | {"ok": report.ok, "problems": problems}, "\n".join(lines))
     return 0 if report.ok else FAILED
 
@@ -448,8 +455,8 @@ def export_records(
 
     `table import` of the file gives the same records and expiries. Beside a text file, keep FILE.shardkv-export.
 
-    With VALUEs, it writes only the records that have them in the leading fields of their key. The export shows one
-    moment, and only you can read the file.
+    With VALUEs, it writes only the records that have them in the leading fields of their key, and fails if there is
+    none. The last argument is always FILE. The export shows one moment, and only you can read the file.
 
     \b
     Example:
@@ -513,12 +520,21 @@ def export_records(
     if wants_json():
         click.echo(as_json({"exported": export.count}), err=is_stdout(file))
     else:
-        echo(f"Exported {counted(export.count, 'record')}.", err=True)
+        where = "" if is_stream(file) else f" to the file {file}"  # without a FILE, the last VALUE is taken for it
+        echo(f"Exported {counted(export.count, 'record')}{where}.", err=True)
     return FAILED if export.skipped and not allow_loss else 0
 
 
 def _span_of(db: Client[bytes], name: str, texts: Sequence[str]) -> tuple[bytes, bytes]:
-    """Return the range of the records with these values in the leading fields of their key."""
+    """Return the range of the records with these values in the leading fields of their key.
+
+    Raises InvalidArgument if there is none, since the name of a second table or file is taken for a value too.
+    """
     stored = stored_table(db, name)
     query = db.table(stored)._key_query(_leading(texts, stored.definition.key))
+    if not [*db.scan(query.start, query.stop, limit=1, keys_only=True)]:
+        raise InvalidArgument(
+            f"The table {name} has no record{_with_values(texts, stored.definition.key)}. Nothing was written.",
+            hint="Pass one table, then any values for the leading fields of its key, and then one file.",
+        )
     return query.start, query.stop

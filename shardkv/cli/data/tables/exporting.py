@@ -95,12 +95,9 @@ class TableExport:
                     beside.flush()
             is_empty = self._is_exact and not self.count
             if is_empty and has_content(self._file) and (form != "parquet" or has_rows(self._file)):
-                name, file = self._table.name, self._file
-                if self._span is None:
-                    message = f"The table {name} is empty. {file} is not, and was not overwritten."
-                    raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
-                message = f"The table {name} has no record with these values. {file} was not overwritten."
-                raise InvalidArgument(message, hint="Check the values, which precede the file, or delete the file.")
+                subject = f"{'The' if self._span is None else 'This part of the'} table {self._table.name}"
+                message = f"{subject} is empty. {self._file} is not, and was not overwritten."
+                raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
 
     def _open_description(self, stack: ExitStack) -> IO[bytes] | None:
         path = description_path(self._file)
