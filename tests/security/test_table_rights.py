@@ -87,6 +87,26 @@ def test_each_refusal_of_a_tenant_that_writes_names_a_key_with_the_missing_prefi
         writer.delete_range(prefix="rented:")
 
 
+@pytest.mark.long
+def test_a_tenant_inserts_looks_up_verifies_and_deletes_its_records(world):
+    table = Table("leased", Order, key=KEY, unique={"own": ("customer", "invoice")}, tag=True, tag_indexes="own")
+    logins = world.new_user("write", prefix="leased:"), world.new_user("write", prefix="leased:{ann#}")
+    with world.admin() as admin:
+        for prefix in "leased:!definition", "leased:!fence.":
+            admin.grant(logins[1]["user"], "read", prefix=prefix)
+        admin.grant(logins[1]["user"], "write", prefix="leased:!own:{ann#}")
+    with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as tenant:
+        writer.table(table).put(Order("bob", 1))
+        orders = tenant.table(table)
+        for number in range(20):
+            orders.put(Order("ann", number, invoice=str(number)))
+        assert orders.index("own").get("ann", "19").number == 19 and orders.verify("ann").ok
+        with pytest.raises(AuthError):
+            orders.delete_range("bob")
+        assert orders.delete_range("ann") == 20 and writer.table(table).count() == 1
+        writer.delete_range(prefix="leased:")
+
+
 @pytest.mark.parametrize("follow", [Follow(b"hidden:"), Follow(b""), Follow(b"shown:", [b"hidden:guard"])])
 def test_a_scan_follows_its_values_only_within_the_grants(world, follow):
     login = world.new_user("read", prefix="shown:")

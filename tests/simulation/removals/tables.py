@@ -32,6 +32,11 @@ TABLE_REMOVALS = {
         "is outdated",
         (TargetReader._read, "if self._claims.queues:", "if False:"),
     ),
+    "table/confirmed-targets": (
+        "unique_get_meets_a_node_that_was_deposed_for_the_record",
+        "is outdated",
+        (TargetReader.add_targets, "return used", "return tablets"),
+    ),
     "table/together": (ADDED, "stale entries", (writes._put_record, "pending.update(dict.fromkeys(deleted))", "pass")),
     "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),
     "table/insert": (INSERTED, "duplicates", (inserts._insert, "=conditions,", "={guard: version},")),

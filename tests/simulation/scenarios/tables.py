@@ -3,16 +3,19 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import count
+from itertools import combinations, count
 from unittest.mock import patch
 
+import msgspec
 from pydantic import AliasChoices, BaseModel, Field
 
-from shardkv import Client, InvalidRecord, Table, TableMismatch, UniqueViolation, errors
+from shardkv import AsyncClient, Client, InvalidRecord, Table, TableMismatch, UniqueViolation, encode_key, errors
+from shardkv.control.shards import replicas
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.status import kind_notes
 from shardkv.tables.aio import agreement, note_feed
 from shardkv.tables.aio.inserts import NEW_RECORDS_MIN
-from tests.simulation.story import Story, expect
+from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.programs import Program
 from tests.simulation.workloads.tables import Item, RankedItem, TableUsers
 from tests.simulation.world import scheduler
@@ -76,6 +79,90 @@ def records_are_inserted_while_an_index_is_added():
         await inserting
 
     return _play(script, size=1, has_writers=False)
+
+
+_CODED = Table("items", Item, key=("owner", "number"), unique={"code": "code"})
+
+
+def _item_in(view, record_shard, entry_shard):
+    """Return an item of `_CODED` whose record and entry are in these shards, and the key of the record."""
+
+    def first_in(shard, key_of):
+        return next(number for number in count() if view.shard_for(key_of(number).encode()).id == shard.id)
+
+    def record_key(number):
+        return f"items:{encode_key('ann', number)}"
+
+    number = first_in(record_shard, record_key)
+    return Item("ann", number, "old", f"c{first_in(entry_shard, 'items:!code:c{}#'.format)}"), record_key(number)
+
+
+def _finished(story, program):
+    task = scheduler.Loop("tables").create_task(program())
+    story.wait(task.done, 60)
+    task.result()
+    return story
+
+
+def record_is_replaced_after_inserts_while_the_node_of_its_entry_is_down():
+    """A put that keeps its unique value needs only the record's shard, even if the client first guesses wrong."""
+    story = Story(Shape(nodes=2, replicas=1, shards=2))
+    story.clients.stop()
+    view = story.cluster.topology.keyspaces["default"]
+    item, _ = _item_in(view, *view.shards)
+
+    async def program():
+        items = Program(is_blocking=False, timeout=2).db.table(_CODED)
+        await items.put_many([item, *(Item("dan", number, "new", None) for number in range(NEW_RECORDS_MIN))])
+        await asyncio.sleep(1)
+        story.faults.kill(view.shards[1].node, 20)
+        await asyncio.sleep(1)
+        try:
+            await items.put(replace(item, state="new"))
+        except errors.TryAgain as error:
+            expect(False, f"A put needs the shard of an unchanged entry: {error}")
+
+    return _finished(story, program)
+
+
+def unique_get_meets_a_node_that_was_deposed_for_the_record():
+    """The entry's shard has no followers, so the node can still confirm that one after it has lost the other."""
+    story = Story(Shape(nodes=3, shards=4))
+    story.clients.stop()
+    cluster, stale_router = story.cluster, "router-3"
+    cluster.add_machine(stale_router)
+    view = cluster.topology.keyspaces["default"]
+    of_record, of_entry = next(pair for pair in combinations(view.shards, 2) if pair[0].node == pair[1].node)
+    item, key = _item_in(view, of_record, of_entry)
+    old, changed = of_record.node, replace(item, state="new")
+    heir = min({*of_record.holders} - {old})
+
+    async def store(shard):
+        builder = MetaTxnBuilder(cluster.topology)
+        builder.put_shard(shard, shard.isr)
+        txn = builder.txn()
+        cluster.machines["meta"].loop.create_task(cluster.store.txn(txn.compares, txn.puts))
+        while cluster.machines[shard.node].process._ownership.epoch_of(shard.id) != shard.epoch:
+            await asyncio.sleep(0.001)
+
+    async def program():
+        db = AsyncClient("router-1:1", timeout=10, direct=False)
+        codes = AsyncClient(f"{stale_router}:1", timeout=1, direct=False).table(_CODED).index("code")
+        await db.table(_CODED).put(item)
+        await asyncio.sleep(2)
+        shard = cluster.topology.shards[of_entry.id]
+        await store(replicas.without_followers(shard, {*shard.holders} - {old}))
+        expect(await codes.get(item.code) == item, "A get by a unique index misses its record.")
+        others = [name for name in cluster.machines if name not in (old, stale_router)]
+        links = [(old, other)[::way] for other in others for way in (1, -1)]
+        story.faults.cut_links([*links, ("meta", stale_router)], FOREVER_S)
+        shard = replicas.appointed(cluster.topology.shards[of_record.id], cluster.topology.nodes[heir])
+        await store(replicas.with_isr(shard, {*shard.isr} - {old}))
+        await db.put(key, msgspec.json.encode(changed))
+        with suppress(errors.TryAgain):
+            expect(await codes.get(item.code) == changed, "The record of a unique index is outdated.")
+
+    return _finished(story, program)
 
 
 def unique_index_is_declared_before_it_is_added():
