@@ -81,9 +81,9 @@ async def test_a_crowd_of_first_puts_shares_its_search(options, monkeypatch, at)
         return search(*arguments)
 
     searches = []
-    async with AsyncClient(**options, timeout=60) as db:
+    async with AsyncClient(**options, timeout=60) as other, AsyncClient(**options, timeout=60) as db:
         table = db.table(visits())
-        await table.put(Visit("ann", AWARE - LATER))
+        await other.table(visits()).put(Visit("ann", AWARE - LATER))
         monkeypatch.setattr(zones, "_search", counted)
         puts = (table.put(Visit(str(number), at + LATER * number)) for number in range(50))
         results = await asyncio.gather(*puts, return_exceptions=True)
