@@ -77,12 +77,13 @@ class StoreTablets:
         self._catalog.commit([NumbersEdit(self._catalog.state.next_file, first + count)])
         return first
 
-    def drop(self, number: int) -> None:
-        """Drop a tablet and delete its data; durable on return. Requires: no group in flight."""
+    def drop(self, *numbers: int) -> None:
+        """Drop tablets with one sync, and delete their data; durable on return. Requires: no group in flight."""
         self._health.require_open()
         self._groups.require_idle()
-        self.change([], with_hidden_tablet(self.find(number)))
-        self.on_drop(number)
+        self.change([], [each for number in numbers for each in with_hidden_tablet(self.find(number))])
+        for number in numbers:
+            self.on_drop(number)
 
     def new(self, number: int, label: bytes, last_version: int) -> Tablet:
         """Return a tablet without rows in memory. `change` adds it to the store."""

@@ -12,6 +12,7 @@ import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from time import monotonic
 
 from msgspec.structs import replace
@@ -65,8 +66,8 @@ log = logging.getLogger(__name__)
 
 SLICE_S = 0.002
 """Steps run for about this long before the event loop gets a turn."""
-CREATE_BATCH_MAX = 256
-"""Tablets created in one call of the store."""
+BATCH_TABLETS_MAX = 256
+"""Tablets created or dropped in one call of the store."""
 SAVE_INTERVAL_S = 1.0
 DISK_FULL_RETRY_S = 1.0
 
@@ -291,14 +292,18 @@ class Reconciler:
     async def _change_tablets(self, steps: Sequence[Step]) -> None:
         """Create all new tablets, then adopt and drop in the order of the steps, then remove fences."""
         new_labels = [step.label for step in steps if isinstance(step, Create)]
-        for first in range(0, len(new_labels), CREATE_BATCH_MAX):
-            self._context.store.tablets.create_many(new_labels[first : first + CREATE_BATCH_MAX])
+        for first in range(0, len(new_labels), BATCH_TABLETS_MAX):
+            self._context.store.tablets.create_many(new_labels[first : first + BATCH_TABLETS_MAX])
             await self._yield_to_loop()
+        drops: list[Drop] = []
         for step in steps:
             if isinstance(step, Adopt):
+                await self._drop(*drops)
+                drops.clear()
                 await self._adopt(step, self._tablets.number_of(step.staging))
             elif isinstance(step, Drop) and not step.awaits:
-                await self._drop(step)
+                drops.append(step)
+        await self._drop(*drops)
         obsolete_fences = [step.fence for step in steps if isinstance(step, Unfence)]
         if obsolete_fences:
             failpoint("owner.unfence")
@@ -340,14 +345,18 @@ class Reconciler:
         """The next rebuild must skip the terms of this one, even if only a node without shards is left."""
         return rebuilds(topology) != rebuilds(self._file.saved or Topology())
 
-    async def _drop(self, step: Drop) -> None:
-        label, number = parse_label(step.label), self._tablets.number_of(step.label)
-        is_deleted = label is not None and label.shard not in self._context.views.newest.shards
-        failpoint("owner.drop" if is_deleted else "source.drop")
-        log.info("tablet_dropped label=%s why=%r", step.label.decode(), step.why)
-        self._replication.storage.end(number)
-        await self._context.between_groups(partial(self._context.store.tablets.drop, number))
-        await self._yield_to_loop()
+    async def _drop(self, *steps: Drop) -> None:
+        """Many tablets share a sync: after a swap, the new shards are served only when the old ones are dropped."""
+        for batch in batched(steps, BATCH_TABLETS_MAX, strict=False):
+            numbers = [self._tablets.number_of(step.label) for step in batch]
+            for step, number in zip(batch, numbers, strict=True):
+                label = parse_label(step.label)
+                is_deleted = label is not None and label.shard not in self._context.views.newest.shards
+                failpoint("owner.drop" if is_deleted else "source.drop")
+                log.info("tablet_dropped label=%s why=%r", step.label.decode(), step.why)
+                self._replication.storage.end(number)
+            await self._context.between_groups(partial(self._context.store.tablets.drop, *numbers))
+            await self._yield_to_loop()
 
     def _note_reports(self, diff: TopologyDiff, steps: Iterable[Step]) -> None:
         already_logged = set(self.orphaned.values())

@@ -338,3 +338,20 @@ def standby_follows_a_change_of_kind():
     expect(_kind_of(s.west) == _kind_of(s.east), "The standby has the old kind.")
     expect(isinstance(attempt(_start, s.west), errors.ReadOnly), "A standby changes its kind by itself.")
     return s
+
+
+def many_shards_switch_their_kind_in_time():
+    """The swap takes two transactions, and each sync takes 30 ms."""
+    s = Story(Shape(replicas=rng.choice([1, 3]), shards=120))
+    s.clients.stop()
+    for name in s.cluster.nodes:
+        s.cluster.machines[name].disk.slow_s = 0.03
+    job, longest_s = _start(s), 0
+    with Client(ROUTERS, timeout=20) as db:
+        while not s.cluster.topology.jobs[job.id].ended_ms:
+            started_at = scheduler.peek()
+            db.put(b"key", b"1")
+            longest_s = max(longest_s, scheduler.peek() - started_at)
+    _finish(s, job)
+    expect(longest_s < 2, f"A write has waited for {longest_s:.1f} s.")
+    return s
