@@ -29,7 +29,7 @@ from shardkv.transport.loop import Backoff, until_all, until_first
 from shardkv.wire.frames import SESSION_ID_BYTES, encode
 from shardkv.wire.messages import Op
 from shardkv_node.engine.log.entries import copied_values
-from shardkv_node.engine.rows.columns import COPIED, DELETE, NO_EXPIRY, pack_u64, shifted
+from shardkv_node.engine.rows.columns import NO_EXPIRY, pack_u64, shifted
 from shardkv_node.engine.rows.source import PageOptions
 from shardkv_node.engine.tablets.pages import read_page
 from shardkv_node.engine.tablets.tablet import Tablet
@@ -62,15 +62,13 @@ SEND_TIMEOUT_S = 10.0
 RETRY_S_MAX = 0.2
 WATCH_INTERVAL_S = 0.2
 
-_DELETED = (b"", 0, NO_EXPIRY)
-
 
 @dataclass(slots=True)
 class _Batch:
-    """Rows in columns. Version 0 stands for a key that does not exist."""
+    """Rows in columns. The value of a key that does not exist is None."""
 
     keys: list[bytes] = field(default_factory=list)
-    values: list[bytes] = field(default_factory=list)
+    values: list[bytes | None] = field(default_factory=list)
     versions: list[int] = field(default_factory=list)
     expiries: list[int] = field(default_factory=list)
     records: list[tuple[bytes, bytes, int]] = field(default_factory=list)
@@ -78,7 +76,8 @@ class _Batch:
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.keys)) + sum(map(len, self.values)) + sum(len(each[1]) for each in self.records)
+        values = filter(None, self.values)
+        return sum(map(len, self.keys)) + sum(map(len, values)) + sum(len(each[1]) for each in self.records)
 
 
 @dataclass(slots=True)
@@ -129,12 +128,10 @@ class _Target:
         copied = CopiedRows(records=[(key, value, max(1, at + self._shift_ms)) for key, value, at in batch.records])
         for route in self.routes:
             if own := places.get(route):
-                keys, values = ([*map(column.__getitem__, own)] for column in (batch.keys, batch.values))
+                keys, values = [*map(batch.keys.__getitem__, own)], [*map(batch.values.__getitem__, own)]
                 versions, expiries = ([*map(column.__getitem__, own)] for column in (batch.versions, batch.expiries))
-                kinds = bytes([COPIED if version else DELETE for version in versions])
-                values = copied_values(values, versions)
                 column = shifted(pack_u64(expiries), self._shift_ms) if any(expiries) else NO_EXPIRY
-                copied.shards.append(ShardRows(route, keys, kinds, column, values))
+                copied.shards.append(ShardRows(route, keys, column, copied_values(values, versions)))
                 copied.version = max(copied.version, *versions)
             elif batch.records:
                 copied.shards.append(ShardRows(route))
@@ -294,17 +291,17 @@ class Copier:
             for key in keys:
                 if rows_left <= 0 or bytes_left <= 0:
                     return batch, taken
-                value, version, expiry_ms = tablet.get_row(key) or _DELETED
+                value, version, expiry_ms = tablet.get_row(key) or (None, tablet.last_version, NO_EXPIRY)  # K1
                 if not tablet.records_of:
                     batch.keys.append(key)
                     batch.values.append(value)
                     batch.versions.append(version)
                     batch.expiries.append(expiry_ms)
-                elif version:
+                elif value is not None:
                     batch.records.append((key, value, expiry_ms))
                 taken[-1] += 1
                 rows_left -= 1
-                bytes_left -= len(key) + len(value)
+                bytes_left -= len(key) + len(value or b"")
         return batch, taken
 
     async def _send_page(self, source: _Source) -> None:
@@ -323,7 +320,7 @@ class Copier:
             rows = zip(keys, values, expiries, strict=True)
             await self._send(_Batch(records=[row for row in rows if is_of_write_id(row[0])]))
         else:
-            await self._send(batch := _Batch(keys, values, versions, expiries))
+            await self._send(batch := _Batch(keys, [*values], versions, expiries))
             self.progress.add(batch.size)
             self.progress.bytes_total = max(self.progress.bytes_total, self.progress.bytes_done)
 

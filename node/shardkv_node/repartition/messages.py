@@ -51,11 +51,10 @@ class RepartitionState(Message):
 
 
 class ShardRows(Message):
-    """The columns of a `WriteRequest` for one new shard."""
+    """The columns of a `WriteRequest` with COPIED rows, for one new shard."""
 
     route: int
     keys: list[bytes] = []
-    kinds: bytes = b""
     expiries: int | bytes = 0
     values: list[bytes] = []
 

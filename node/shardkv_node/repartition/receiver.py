@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from shardkv.errors import ShardUnavailable
-from shardkv_node.engine.rows.columns import NO_EXPIRY, pack_u64
+from shardkv_node.engine.rows.columns import COPIED, NO_EXPIRY, pack_u64
 from shardkv_node.engine.writes.dedupe import united
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import ServingPeriod
@@ -66,7 +66,7 @@ class Receiver:
             WriteRequest(
                 self._period_at(rows.route).tablet,
                 rows.keys,
-                rows.kinds,
+                COPIED,
                 rows.values,
                 rows.expiries,
                 token=(request.session, request.number),

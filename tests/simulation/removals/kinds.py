@@ -14,6 +14,11 @@ _TARGET, _SERVICE = copier._Target, RepartitionService
 
 KIND_REMOVALS = {
     "K1": (BESIDE, "other versions", (_TARGET.rows_of, "(values, versions)", "(values, [*map(bool, versions)])")),
+    "K1/deletes": (
+        "copied_rows_of_a_key_have_rising_versions",
+        "go back",
+        (copier.Copier._read_changed, "tablet.last_version", "tablet.last_version + 1000"),
+    ),
     "K2": (
         "kind_changes_under_writes_to_copied_keys",
         "has missed a write",

@@ -1,6 +1,7 @@
 """Changes of a keyspace's kind, beside everything else that depends on its rows."""
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 from unittest.mock import patch
 
@@ -12,10 +13,13 @@ from shardkv.topology.documents import Loss
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Write
 from shardkv.wire.messages import Kind
+from shardkv_node.engine.memtable.memtable import Memtable
+from shardkv_node.engine.rows.columns import expand_u64
+from shardkv_node.repartition.leader import Leader
 from shardkv_node.repartition.receiver import Receiver
 from shardkv_node.replication.core.membership import START_GRACE_S
 from tests.simulation.sites import Sites
-from tests.simulation.stage import Sender, Stage, put
+from tests.simulation.stage import DELETION, Sender, Stage, put
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.operations import attempt
 from tests.simulation.world import scheduler
@@ -137,6 +141,33 @@ def kind_changes_under_writes_to_copied_keys():
         db.put_many({s.b + b"old": b"2", s.c + b"new": b"2"})
     _finish(s, job)
     s.expect_values({s.a + b"old": None, s.b + b"old": b"2", s.c + b"new": b"2"}, "The copy has missed a write")
+    return s.end()
+
+
+def copied_rows_of_a_key_have_rising_versions():
+    """`store repair` keeps the row with the highest version. The new shards get higher versions than the old one."""
+    s = _stage(1, partition="range")
+    s.faults.kill(s.node_of(s.c), 0.1)
+    run(4)
+    keys, versions, apply = [s.b + b"%d" % number for number in range(9)], defaultdict(list), Memtable.apply
+
+    def note(memtable, stored_keys, kinds, column, *others):
+        for key, version in zip(stored_keys, expand_u64(column, len(stored_keys)), strict=True):
+            versions[memtable, key].append(version)
+        return apply(memtable, stored_keys, kinds, column, *others)
+
+    job = _paused_after_its_scan(s)
+    s.admin.pause_job(job.id)
+    s.admin.set_job_rate(job.id, 0)
+    with patch.object(Memtable, "apply", note), patch.object(Leader, "_switch", lambda *_: asyncio.sleep(0, "Later.")):
+        s.admin.resume_job(job.id)
+        for change in put(b"1"), DELETION, put(b"2"):
+            assert s.db.commit(dict.fromkeys(keys, change)).succeeds
+            run(0.5)
+    _finish(s, job)
+    rows = [each for (_, key), each in versions.items() if key in keys and len(each) == 3]
+    assert len(rows) == 2 * len(keys)
+    expect(all(each == sorted(each) for each in rows), f"The versions of a key go back: {max(rows)}")
     return s.end()
 
 

@@ -11,13 +11,15 @@ The log contains results, not requests: conditions, increments and TTLs are reso
 All writes therefore have the same form, and the writes of a group share one entry that stores their rows column by
 column. The result of a write with a write id is a row of a hidden tablet (writes/dedupe.py) in the same group.
 
-A row of the kind COPIED is a put from another tablet. Its value starts with the version that it had there, as a
-little-endian u64, and it expires if it has an expiry. `versions` only orders it in the log: see `as_stored`.
+A row of the kind COPIED is a put or a delete from another tablet. It keeps the version that it had there, so that the
+versions of a key still rise, as a repair needs. `versions` only orders it in the log: see `as_stored`.
+
+    its value = version(8, little-endian) PUT(1) value | version(8) DELETE(1)
 """
 
 from collections.abc import Mapping, Sequence
 from itertools import chain, compress, groupby
-from operator import add
+from struct import Struct
 from typing import cast
 
 import msgspec
@@ -25,6 +27,7 @@ from msgspec.structs import astuple, replace
 
 from shardkv_node.engine.rows.columns import (
     COPIED,
+    DELETE,
     PUT,
     PUT_EXPIRING,
     expand_kinds,
@@ -33,6 +36,8 @@ from shardkv_node.engine.rows.columns import (
     make_version,
     pack_u64,
 )
+
+_COPIED_HEAD = Struct("<QB")
 
 ROWS = 9
 """Type of a `RowsEntry`, for code that encodes one as a plain tuple of its fields."""
@@ -84,21 +89,22 @@ def as_rows(entry: Entry) -> RowsEntry:
     return RowsEntry(entry.tablet, version, entry.keys, entry.kinds, entry.expiries, entry.values)
 
 
-def copied_values(values: Sequence[bytes], versions: Sequence[int]) -> list[bytes]:
-    """Return the values of COPIED rows that keep these versions. Version 0 stands for a delete, which has none."""
-    return [*map(add, [each.to_bytes(8, "little") if each else b"" for each in versions], values, strict=True)]
+def copied_values(values: Sequence[bytes | None], versions: Sequence[int]) -> list[bytes]:
+    """Return the values of COPIED rows that keep these versions. None stands for a delete."""
+    rows = zip(values, versions, strict=True)
+    return [_COPIED_HEAD.pack(version, DELETE if value is None else PUT) + (value or b"") for value, version in rows]
 
 
 def as_stored(rows: RowsEntry) -> RowsEntry:
-    """Return the rows as memtables and tables have them. COPIED ones become puts, so versions may no longer rise."""
+    """Return the rows as memtables and tables have them. Versions may no longer rise if some were COPIED."""
     kinds, n = rows.kinds, len(rows.keys)
     if kinds != COPIED and (isinstance(kinds, int) or COPIED not in kinds):
         return rows
     stored_kinds, versions, values = bytearray(expand_kinds(kinds, n)), [*expand_u64(rows.versions, n)], [*rows.values]
     for place, expiry in enumerate(expand_u64(rows.expiries, n)):
         if stored_kinds[place] == COPIED:
-            stored_kinds[place] = PUT_EXPIRING if expiry else PUT
-            versions[place], values[place] = int.from_bytes(values[place][:8], "little"), values[place][8:]
+            versions[place], kind = _COPIED_HEAD.unpack_from(values[place])
+            stored_kinds[place], values[place] = PUT_EXPIRING if expiry else kind, values[place][_COPIED_HEAD.size :]
     return RowsEntry(rows.tablets, pack_u64(versions), rows.keys, bytes(stored_kinds), rows.expiries, values)
 
 

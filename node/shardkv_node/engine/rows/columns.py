@@ -22,7 +22,7 @@ DELETE = 2
 DEDUPE = 3  # reserved, never written: dedupe records are expiring puts in a separate tablet
 PUT_EXPIRING = 4  # a put that reads as absent once it has expired
 
-COPIED = 64  # only in the log: a put that keeps an earlier version, see log/entries.py
+COPIED = 64  # only in the log: a row that keeps an earlier version, see log/entries.py
 
 NO_EXPIRY = 0
 

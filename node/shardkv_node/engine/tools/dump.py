@@ -14,7 +14,7 @@ import msgspec
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.damage import Damage, text_of
 from shardkv_node.engine.files.vfs import Vfs
-from shardkv_node.engine.log.entries import Entry, as_rows, split_by_tablet, split_by_version, tablets_of
+from shardkv_node.engine.log.entries import Entry, as_rows, as_stored, split_by_tablet, split_by_version, tablets_of
 from shardkv_node.engine.log.reader import ENTRY_DECODER, FileHeader, TornTail
 from shardkv_node.engine.log.row_runs import clip
 from shardkv_node.engine.manifest.identity import read_identity
@@ -106,7 +106,7 @@ def _entry_item(entry: Entry) -> Item:
         "tablets": sorted(tablets_of(rows)),
         "versions": [_version_item(version) for version in sorted({versions[0], versions[-1]})] if versions else [],
         "operations": len(rows.keys),
-        "deletes": expand_kinds(rows.kinds, len(rows.keys)).count(DELETE),
+        "deletes": expand_kinds(as_stored(rows).kinds, len(rows.keys)).count(DELETE),
         "value_bytes": sum(map(len, rows.values)),
         "keys": [text_of(key) for key in rows.keys[:KEYS_SHOWN]],
     }
