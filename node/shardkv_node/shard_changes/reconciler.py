@@ -220,17 +220,14 @@ class Reconciler:
         changes_tablets = any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps)
         must_save = changes_tablets or ends_eviction(self._carried_out or topology, topology)  # Z3 of ../sizes/
         must_save |= (self._carried_out or Topology()).role != topology.role  # a rebuild must find it
-        ends_repartition = self._ends_repartition(diff)
-        must_save |= ends_repartition
+        must_save |= self._ends_repartition(diff)
         if must_save or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
             await self._save()
         elif self._has_new_epochs(diff) or self._is_newly_rebuilt(topology):
             self._save_due.set()
         self._sweeper.follow(topology, (step for step in steps if isinstance(step, Drop) and step.awaits))
         self._replication.follow(_without_doubts(topology), diff.shards if diff.shards is not None else topology.shards)
-        # Callers wait for the new shards of a change of kind, and each drop takes a sync.
-        late_drops = [step for step in steps if isinstance(step, Drop)] if ends_repartition else []
-        await self._change_tablets([step for step in steps if step not in late_drops])
+        await self._change_tablets(steps)
         self._note_reports(diff, steps)
         self._salvager.follow(step for step in steps if isinstance(step, Salvage))
         for step in steps:
@@ -241,7 +238,6 @@ class Reconciler:
         await self._replication.attach(replicas, self.missing)
         await self._serve(await self._bypass_log(topology, [step for step in steps if isinstance(step, Serve)]))
         self._context.ownership.settle(joined)
-        await self._change_tablets(late_drops)
         self._start_or_update_tasks(topology, joined.values())
         self._carried_out, self._context.ownership.revision = topology, complete_revision
         finished, self._finished = self._finished, asyncio.Event()
