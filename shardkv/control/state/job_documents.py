@@ -218,7 +218,8 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
         )
     for name, keyspace in sorted(topology.keyspace_documents.items()):
         copies = max([keyspace.replicas, *map(copies_of, topology.shards.by_keyspace.get(name, {}).values())])
-        if remaining < copies and not keyspace.dropped:
+        is_copy = keyspace.restoring is not None and keyspace.restoring.job and keyspace.restoring.target != name
+        if remaining < copies and not keyspace.dropped and not is_copy:  # its original has as many replicas
             fewer = max(count for count in REPLICA_COUNTS if count <= remaining)
             lower = Step("set_replicas", keyspace=name, replicas=fewer)
             if keyspace.restoring is not None:

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from shardkv.control.commands.repartition import range_bounds, thinned
+from shardkv.control.commands.repartition import range_bounds, stage, thinned
 from shardkv.errors import InvalidArgument
 from shardkv.wire.appends import start_of_version
 from shardkv.wire.messages import REPARTITIONS
@@ -56,3 +56,16 @@ def test_other_jobs_wait_for_an_attempt_and_continue_after_its_end():
     world.ask("cancel_job", job=1)
     world.tick(10)
     assert [job.state for job in world.jobs] == ["cancelled", "done"] and not world.state().topology.repartitions
+
+
+def test_a_refused_removal_names_the_keyspace_and_not_its_copy():
+    world = ReplicaWorld("abc", shards=3)
+    world.ask("drop_keyspace", name="default")
+    world.ask("create_keyspace", name="shop", partition="hash", shards=3, replicas=3)
+    world.tick(3)
+    world.ask("set_partition", keyspace="shop", partition="range")
+    world.tick(2)
+    topology = world.state().topology
+    world.apply(stage(topology, "shop", topology.repartitions["shop"].id, []))
+    with pytest.raises(InvalidArgument, match="Keyspace 'shop' has 3 replicas"):
+        world.ask("remove_node", name=world.shards[0].node)
