@@ -78,16 +78,16 @@ def _setting_advice() -> Advice:
 
 def _hot_shard_advice(cluster: ClusterState, busy: BusyShard) -> Advice:
     shard = cluster.topology.shards[busy.report.shard]
-    to_hash = "Use a hash keyspace"
+    to_hash = f"run `shardkv keyspace set {shard.keyspace} --partition hash`"
     if not isinstance(shard.start, bytes):
         cause = "most of its requests are for one key, or for keys with one {tag}"
         remedy = "Divide the data over several keys or tags, or cache it in the application."
     elif busy.report.split_obstacle == MOVING_KEYS:
         cause = "its requests are for ascending or descending keys, which would all go to one half"
-        remedy = f"{to_hash}, or start the keys with something that varies, such as a user id."
+        remedy = f"Start the keys with something that varies, such as a user id, or {to_hash}."
     elif busy.report.split_obstacle == WIDE_CALLS:
         cause = "most of its calls would need both halves, as the writes of a table with indexes do"
-        remedy = f"{to_hash}, with a {{tag}} on keys that change together, or give such keys one prefix."
+        remedy = f"Give keys that change together one prefix, or give them one {{tag}} and {to_hash}."
     else:
         cause = "most of its requests are for one key, queue, log or {tag}, or for one short range"
         remedy = "Divide the data over several keys, queues, logs or tags, or cache it in the application."

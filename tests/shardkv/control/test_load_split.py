@@ -146,7 +146,8 @@ def test_without_a_verdict_the_data_is_halved_but_no_tag(prefix, is_split):
 
 
 @pytest.mark.parametrize(
-    ("obstacle", "words"), [(ONE_KEY, "several keys"), (MOVING_KEYS, "hash"), (WIDE_CALLS, "table with indexes")]
+    ("obstacle", "words"),
+    [(ONE_KEY, "several keys"), (MOVING_KEYS, " --partition hash`"), (WIDE_CALLS, "table with indexes")],
 )
 def test_where_no_split_helps_a_finding_names_the_remedy(obstacle, words):
     world = busy_world(rows=300)
