@@ -13,6 +13,7 @@ from shardkv.topology.documents import Loss
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Write
 from shardkv.wire.messages import Kind
+from shardkv.wire.transactions import commit_frame
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.columns import expand_u64
 from shardkv_node.repartition.leader import Leader
@@ -386,3 +387,27 @@ def many_shards_switch_their_kind_in_time():
     _finish(s, job)
     expect(longest_s < 2, f"A write has waited for {longest_s:.1f} s.")
     return s
+
+
+def calls_that_began_in_the_other_kind_end_correctly():
+    """A transaction with reads has lost its answer, and the partitions are those of the old shards."""
+    s = _stage()
+    rows = {prefix + b"%02d" % number: b"1" for prefix in (s.a, s.b, s.c) for number in range(20)}
+    rows[s.b + b"large"] = rng.randbytes(700_000)
+    keys, session = [s.a + b"sum", s.c + b"sum"], rng.randbytes(16)
+    first_id = s.cluster.topology.keyspaces["default"].first_id
+
+    def commit(session, again):
+        frame = commit_frame(dict.fromkeys(keys, (Kind.INCR, b"1", 0)), {s.b + b"absent": 0}, first_id=first_id)
+        frame.sessions, frame.numbers, frame.again = session, 1, again
+        return s.db.send(frame)
+
+    with Client(ROUTERS, timeout=20) as db:
+        db.put_many(rows)
+        assert commit(session, False).succeeds
+        before, partitions = [*db.scan()], db.partitions(size=100_000)
+        _finish(s, _start(s))
+        expect(commit(session, True).succeeds, "The retry of an applied transaction fails, so it would run again.")
+        expect(not commit(rng.randbytes(16), True).succeeds, "A transaction commits with reads of the old shards.")
+        expect(sorted(row for each in partitions for row in db.scan_partition(each)) == before, "The rows differ.")
+    return s.end()
