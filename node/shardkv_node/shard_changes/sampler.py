@@ -1,4 +1,4 @@
-"""`Sampler`: keeps the samples current from which the sizes of shards are estimated, without waiting for the disk."""
+"""`Sampler`: takes the samples for the size and the census of each shard, without waiting for the disk."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,6 +10,9 @@ from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets.dead_rows import BlockTooLarge
 from shardkv_node.engine.tablets.live_rows import LiveRows
+from shardkv_node.shard_changes.part_bounds import Census
+
+type Samples = LiveRows | Census
 
 BYTES_PER_S = 8 * MIB
 """The budget, in the costs of `LiveRows.step`. That is up to 250 blocks, or a twentieth of the node's time."""
@@ -25,12 +28,12 @@ class Sampler:
 
     def __init__(self, store: Store, disk: DiskReads) -> None:
         self._store, self._disk = store, disk
-        self._waiting: dict[LiveRows, Callable[[], None]] = {}
+        self._waiting: dict[Samples, Callable[[], None]] = {}
         self._task: asyncio.Future[None] | None = None
-        self._new: set[LiveRows] = set()
+        self._new: set[Samples] = set()
         """The waiting shards that are new since the last `hurry`."""
 
-    def request(self, rows: LiveRows, on_current: Callable[[], None], *, is_new: bool) -> None:
+    def request(self, rows: Samples, on_current: Callable[[], None], *, is_new: bool) -> None:
         """Update the samples in the background. After a failure, nothing is called: request them again."""
         self._waiting[rows] = on_current
         if is_new:
@@ -57,7 +60,7 @@ class Sampler:
                 del self._waiting[rows]
                 self._new.discard(rows)
 
-    async def _update(self, rows: LiveRows, on_current: Callable[[], None], bytes_per_s: int) -> None:
+    async def _update(self, rows: Samples, on_current: Callable[[], None], bytes_per_s: int) -> None:
         cost_bytes = 0
         try:
             while self._exists(rows) and not rows.is_current:
@@ -73,8 +76,8 @@ class Sampler:
             self._store.scrub.report(error)
         await asyncio.sleep(cost_bytes / bytes_per_s)
 
-    def _step(self, rows: LiveRows) -> int:
+    def _step(self, rows: Samples) -> int:
         return rows.step(self._store.reclaimer.block_bytes_max()) if self._exists(rows) else 0
 
-    def _exists(self, rows: LiveRows) -> bool:
+    def _exists(self, rows: Samples) -> bool:
         return self._store.catalog.tablets.get(rows.tablet.number) is rows.tablet

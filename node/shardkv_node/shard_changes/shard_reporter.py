@@ -18,7 +18,7 @@ from shardkv.base import sizing
 from shardkv.base.control_groups import cpu_quota
 from shardkv.base.sizing import SHARED_BYTES_MIN
 from shardkv.control.balance.load_split import LoadSplit
-from shardkv.control.shards.node_report import ChangeReport, NodeReport, ShardReport
+from shardkv.control.shards.node_report import ChangeReport, NodeReport, PartBounds, ShardReport
 from shardkv.control.state.busy_shards import SHARD_SHARE_MIN
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
@@ -32,7 +32,7 @@ from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.live_rows import LiveRows
 from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of, tail_bound
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.shard_changes.part_bounds import Census, take_census
+from shardkv_node.shard_changes.part_bounds import Census
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
 from shardkv_node.shard_changes.sampler import Sampler
@@ -100,14 +100,22 @@ class _ShardStats:
     middle_at: float = 0.0
     middle_of_bytes: int = 0
     """When `middle` was determined, and the size at that time."""
-    census: Census = field(default_factory=Census)
+    keys: int = 0
+    part_bounds: PartBounds | None = None
+    census: Census | None = None
+    """The one in progress."""
     census_at: float = 0.0
     census_of_rows: int = 0
     census_of_version: int = 0
-    """When `census` was taken, and the rows and the last version of the tablet at that time."""
+    """When the last census was started, and the rows and the last version of the tablet at that time."""
     grows_at_one_end: bool = False
     has_rows: bool = False
     mean_ops: _Mean = field(default_factory=_Mean)
+
+    def finish_census(self) -> None:
+        """Store the result of the census, if it has one."""
+        if self.census is not None and self.census.is_current:
+            self.keys, self.part_bounds, self.census = self.census.keys, self.census.part_bounds, None
 
 
 class _KeyspaceMeans:
@@ -295,13 +303,23 @@ class ShardReporter:
 
     def _update_census(self, number: int, rows: int, stats: _ShardStats) -> None:
         if not 0 < stats.bytes < sizing.RANGE_SPLIT_BYTES_MIN:
-            stats.census, stats.census_of_rows = Census(rows if stats.bytes else 0), 0
+            stats.keys, stats.part_bounds, stats.census, stats.census_of_rows = (
+                rows if stats.bytes else 0,
+                None,
+                None,
+                0,
+            )
             return
         now, tablet = monotonic(), self._store.tablets.find(number)
         is_old = tablet.last_version != stats.census_of_version and now - stats.census_at > MIDDLE_KEY_AGE_MAX_S
-        if is_old or abs(rows - stats.census_of_rows) > MIDDLE_KEY_CHANGE_MAX * stats.census_of_rows:
+        is_due = is_old or abs(rows - stats.census_of_rows) > MIDDLE_KEY_CHANGE_MAX * stats.census_of_rows
+        if is_new := not stats.census_of_rows:
+            stats.keys = rows
+        if is_due if stats.census is None else stats.census.tablet is not tablet:
+            stats.census = Census(tablet, self._store.groups.last_version)
             stats.census_at, stats.census_of_rows, stats.census_of_version = now, rows, tablet.last_version
-            stats.census = take_census(tablet, self._store.groups.last_version)
+        if stats.census is not None:
+            self._sampler.request(stats.census, stats.finish_census, is_new=is_new)
 
     def answer(self, opened: OpenRequest, request: Call) -> None:
         """Answer a STATUS request that has a `ReportRequest`."""
@@ -407,8 +425,8 @@ class ShardReporter:
             has_rows=stats.has_rows,
             tail=tail,
             expires=expires,
-            keys=stats.census.keys,
-            part_bounds=stats.census.part_bounds,
+            keys=stats.keys,
+            part_bounds=stats.part_bounds,
         )
 
     def _tail(self, number: int, stats: _ShardStats) -> tuple[bytes | None, bool]:

@@ -74,6 +74,7 @@ def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     reporter = shard_reporter.ShardReporter(context, Mock(), dict)
     middles, rows = [], Mock()
     monkeypatch.setattr(shard_reporter, "LiveRows", lambda tablet: rows)
+    monkeypatch.setattr(reporter, "_sampler", Mock())
     for megabytes in (7, 100, 101, 110, 50):
         tablets.size.return_value = TabletSize(1, megabytes << 20, 1000, 0)  # it compresses very well
         rows.size.return_value = LiveSize(megabytes << 20, 0)
