@@ -95,8 +95,8 @@ class RequestSample:
         """Return the keys of a scan or a short count. One that has found none counts for its start."""
         if call.op == Op.SCAN and isinstance(answer, Page):
             found = answer.keys
-            if not found:
-                return _Keys([ScanRequest.decode(call.payload).start], [], is_scan=True)
+            if not found:  # one that continues after an entry of a log counts for that log
+                return _Keys([ScanRequest.decode(call.payload).start.removesuffix(b"\0")], [], is_scan=True)
             is_short = len(found) <= SHORT_SCAN_ROWS
             places = {0, len(found) // 2, len(found) - 1} if is_short else self._places(len(found))
             keys = [bytes(found[place]) for place in places]

@@ -7,7 +7,7 @@ the past, but all further calls would go to one side of it.
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import pairwise, starmap
 from typing import Any, NamedTuple
 
 from shardkv.topology.documents import TopologyBound
@@ -68,19 +68,22 @@ class _Spans:
 def find_load_split(older: Sequence[SampledCall], newer: Sequence[SampledCall]) -> LoadSplit:
     """Judge a shard by its calls in two consecutive periods.
 
-    A bound between keys is a prefix of a stored one. So it is never in the end of a log, which has none (T52).
+    A bound is the shortest one between two stored keys. So it shows no more of a key than it must, and is never in
+    the end of a log, which has no keys (T52).
     """
     before, after, calls = _load_of(older), _load_of(newer), [*older, *newer]
     if min(len(before.spans), len(after.spans)) < SAMPLES_MIN:
         return LoadSplit()
-    neighbors = [*pairwise(sorted({token for call in calls for token in call.tokens}))]
-    shares = {pair: min(before.quieter_share(pair[1]), after.quieter_share(pair[1])) for pair in neighbors}
-    if max(shares.values(), default=0) < SIDE_SHARE_MIN:
+
+    def share_at(bound: TopologyBound) -> float:
+        return min(before.quieter_share(bound), after.quieter_share(bound))
+
+    if max(map(share_at, {token for call in calls for token in call.tokens})) < SIDE_SHARE_MIN:
         return LoadSplit(obstacle=_obstacle(newer, after))
-    stored = {token for call in calls for token in call.stored}
-    shares = {pair: share for pair, share in shares.items() if pair[1] in stored}
+    stored = sorted({token for call in calls for token in call.stored})
+    shares = {bound: share_at(bound) for bound in starmap(_between, pairwise(stored))}
     share_min = max(SIDE_SHARE_MIN, max(shares.values(), default=0) - SIDE_SHARE_LEEWAY)
-    bounds = {_between(*pair): share for pair, share in shares.items() if share >= share_min}
+    bounds = {bound: share for bound, share in shares.items() if share >= share_min}
     spans = _Spans([(min(call.tokens), max(call.tokens)) for call in calls])
 
     def rank(bound: TopologyBound) -> tuple[int, int, float]:

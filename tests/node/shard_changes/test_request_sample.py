@@ -1,14 +1,17 @@
 """Scans count as load, and show where it divides."""
 
 import random
+from itertools import count
 
 import pytest
 
 from shardkv.control.balance.load_split import ONE_KEY, PASSING, LoadSplit
 from shardkv.topology.documents import ShardDocument
 from shardkv.transport.meter import Meter
+from shardkv.wire.appends import stamped, stand_in
 from shardkv.wire.frames import Answer, Call
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
+from shardkv_node.engine.rows.columns import make_version
 from shardkv_node.ownership import Ownership
 from shardkv_node.shard_changes.request_sample import ROUNDS, RequestSample
 
@@ -35,6 +38,19 @@ def test_short_scans_are_divided_between_their_prefixes():
 def test_scans_of_one_queue_are_an_obstacle_once_they_last(rounds, obstacle):
     rng = random.Random(1)
     assert judge_scans(lambda: b"queue:{mail}:%d:" % rng.randrange(100), rounds) == LoadSplit(obstacle=obstacle)
+
+
+def test_readers_that_poll_the_end_of_a_log_count_for_that_log():
+    meter = Meter(str)
+    sample, versions = RequestSample(meter), count(make_version(1, 0))
+    for _ in range(ROUNDS):
+        sample.start_round()
+        while meter.observer is not None:
+            entry = stamped(stand_in(b"log:", 0), next(versions))
+            for observe, start, found in (meter.observer, entry, [entry]), (meter.observer, entry + b"\0", []):
+                scan = ScanRequest(start, b"log;", False, False, 20, 1000, [(1, 1)])
+                observe(Call(1, 0, 0, None, Op.SCAN, raw(scan)), Answer(1, 0, Page(found, None, None, [1])))
+    assert sample.judge(ShardDocument(1, "shop", b"", None, 1, "n1"), next(versions)) == LoadSplit(obstacle=ONE_KEY)
 
 
 def test_a_scan_does_not_count_for_the_next_shard_that_it_names():

@@ -93,6 +93,11 @@ def test_keys_that_do_not_exist_give_no_bound():
     assert judge_calls(lambda moment: SampledCall([b"log:x%03d" % (moment * 37 % 100)], [])) == LoadSplit()
 
 
+def test_a_missing_key_makes_no_bound_longer():
+    calls = stored(b"config"), SampledCall([b"session:secret"], []), stored(b"session:secret:cart")
+    assert judge_calls(lambda moment: calls[(0, 1, 2, 2)[moment % 4]]).middle == b"s"
+
+
 class BusyWorld(SpreadWorld):
     """The calls for the keys in `hot` would keep one node busy. `verdict`: what the nodes report of them."""
 
@@ -155,3 +160,13 @@ def test_where_no_split_helps_a_finding_names_the_remedy(obstacle, words):
     world.tick(5, step_ms=10_000)
     [found] = [each for each in describe_status(world.state()).findings if each.code == "balance"]
     assert not world.jobs and found.severity == "warning" and words in found.text
+
+
+@pytest.mark.parametrize(("ops_s", "shards"), [(60_000, 2), (0, 1)])
+def test_a_shard_is_not_split_for_a_load_that_has_ended(ops_s, shards):
+    world = busy_world(rows=150)
+    world.ask("change_settings", changed={"auto_balance": False})
+    world.verdict, report = {"mean_ops_s": 60_000}, world._report
+    world._report = lambda shard: replace(report(shard), ops_s=ops_s) if shard.start == b"" else report(shard)
+    world.tick(14, step_ms=1000)
+    assert len(world.shards_of()) == shards

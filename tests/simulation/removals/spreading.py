@@ -25,7 +25,7 @@ SPREADING_REMOVALS = {
     "stored-bound": (
         "missing_keys_in_the_end_of_a_log_are_often_read",
         "The log is blocked",
-        (load_split.find_load_split, "pair[1] in stored", "True"),
+        (load_split.find_load_split, "call.stored", "call.tokens"),
     ),
     "early-split": (
         TAGS,
