@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from shardkv.cli.admin.cluster_nodes import _say_why_short
 from shardkv.control.state import first_splits
 from tests.shardkv.control.spread_world import SpreadWorld
 
@@ -69,13 +70,20 @@ def test_new_nodes_get_their_share(nodes, added, auto_balance):
     assert_stays_idle(world)
 
 
-def test_after_a_new_node_a_rebalance_has_nothing_to_do():
-    world = SpreadWorld(3, row_bytes=10, hash_shards=1)
-    world.create()
-    world.write([b"city:%06d" % number for number in range(1000)])
+@pytest.mark.parametrize(("early_keys", "is_advised"), [(34_000, False), (25_000, False), (17_000, True), (1000, True)])
+def test_add_node_advises_a_rebalance_only_if_old_nodes_lack_their_share(capsys, early_keys, is_advised):
+    """`early_keys`: those that an ordered import has written by the time of the first splits."""
+    world = loaded(early_keys, hash_shards=1)
     world.tick(20)
-    world.add_nodes(1)
-    assert not world.preview().splits and min(world.fills("events").values()) >= 0.85
+    world.write([b"city:%06d" % number for number in range(early_keys, 34_000)])
+    world.tick()
+    [name] = world.add_nodes(1)
+    assert not world.preview().splits and world.fills("events")[name] >= 0.75
+    _say_why_short(world.preview())
+    assert ("A rebalance would move more data" in capsys.readouterr().err) == is_advised
+    world.rebalance()
+    _say_why_short(world.preview())
+    assert not capsys.readouterr().err and min(world.fills("events").values()) >= 0.6
 
 
 def test_a_rebalance_shares_a_keyspace_that_has_grown_at_one_end():
