@@ -63,6 +63,7 @@ def test_a_busy_shard_is_only_split_if_that_divides_its_requests(tmp_path):
     options = ("--nodes", "2", "--shards", "1", "--durability", "os")
     with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin:
         admin.change_settings(split_busy_share=0.02)  # a busy machine has little to spare
+        admin.change_settings(split_node_parts=0)  # a first split would replace the shard
         admin.create_keyspace("events", partition="range", shards=1)
         [shard] = admin.shards("events")
 
