@@ -3,6 +3,7 @@
 from shardkv.control.commands import repartition
 from shardkv.control.state import repartitions
 from shardkv.topology.view import Topology
+from shardkv_node.engine.log.entries import as_stored
 from shardkv_node.repartition import copier
 from shardkv_node.repartition.service import RepartitionService
 from shardkv_node.replication.host import NodeHost
@@ -17,7 +18,11 @@ KIND_REMOVALS = {
     "K1/deletes": (
         "copied_rows_of_a_key_have_rising_versions",
         "go back",
-        (copier.Copier._read_changed, "tablet.last_version", "tablet.last_version + 1000"),
+        (
+            as_stored,
+            "unpack_from(values[place])",
+            "unpack_from(values[place]) if values[place][8] == PUT else (versions[place], DELETE)",
+        ),
     ),
     "K2": (
         "kind_changes_under_writes_to_copied_keys",
