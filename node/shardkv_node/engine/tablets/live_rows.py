@@ -3,7 +3,7 @@
 Each table has a few samples, which stay as long as it does. Each is read once, and looked up once in each newer table
 that may hide it. So the work follows that of flushes and compactions, and an estimate reads only memory.
 
-Accuracy: as in size.py if no row is dead. Otherwise the error is typically 5% of all rows, both dead and live.
+Accuracy: as in size.py if no row is dead. Otherwise the error is typically 5 to 9% of all rows, both dead and live.
 """
 
 from bisect import bisect_left, bisect_right
@@ -13,7 +13,7 @@ from itertools import accumulate, takewhile
 from math import ceil, sqrt
 from typing import NamedTuple
 
-from shardkv.limits import KIB
+from shardkv.limits import KIB, MIB
 from shardkv.wire.spans import separator
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, cell_expiry, cell_value_bytes
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES, Memtable
@@ -29,7 +29,7 @@ from shardkv_node.engine.tablets.size import block_at, raw_bytes_of
 from shardkv_node.engine.tablets.tablet import Tablet
 
 SAMPLES_MIN, SAMPLES_MAX = 32, 128
-SAMPLED_BYTES = 256 * KIB
+SAMPLED_BYTES = MIB
 """The tables of a tablet have a sample for each such part of them, within these limits. Each has at least one."""
 MEMORY_SAMPLES = 128
 """For each part of a memtable. They are chosen again when it has an eighth more keys."""
