@@ -29,12 +29,12 @@ async def targets(world, follow, *, page_bytes=1 << 20, keys_only=False):
     return page if isinstance(page, Exception) else page.targets
 
 
-async def test_values_that_name_no_row_of_the_scanned_shards_have_no_target(tmp_path):
+async def test_values_that_name_no_row_of_a_served_shard_have_no_target(tmp_path):
     async with tagged(tmp_path) as world:
         elsewhere = tag_in(world, 2) + b"a"
         await world.ask(put(elsewhere, shard=2))
         await fill(world, world.tag + b"a", world.tag + b"absent", elsewhere, b"", world.tag + bytes(70_000))
-        assert await targets(world, Follow(b"")) == [b"v" * 100, None, None, None, None]
+        assert await targets(world, Follow(b"")) == [b"v" * 100, None, b"v", None, None]
         assert await targets(world, None) is None
         assert isinstance(await targets(world, Follow(b""), keys_only=True), InvalidArgument)
 

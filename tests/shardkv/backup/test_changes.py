@@ -29,6 +29,7 @@ from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.choice import choose_moment
 from shardkv.backup.restoring.replay import ChangesReplay, LaterRows, Spool
+from shardkv.backup.time_limit import TimeLimit
 from shardkv.backup.times import format_time
 from shardkv.backup.transfer import ignore
 from shardkv.cli.main import main
@@ -243,7 +244,7 @@ def test_a_time_after_the_last_moment_is_refused_once_the_next_is_overdue(
     clock = SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept))
     clock.time_ns = lambda: (period.to_ms + ago_ms + round(1000 * sum(slept))) * 1_000_000
     monkeypatch.setattr("shardkv.backup.restoring.choice.time", clock)
-    cluster = SimpleNamespace(on_progress=ignore, timeout_s=timeout_s)
+    cluster = SimpleNamespace(on_progress=ignore, timeout_s=timeout_s, limit=TimeLimit())
     assert choose_moment(cluster, location, period.to_ms, "then", "2", None).states[0].taken_ms == period.to_ms
     with pytest.raises(InvalidArgument, match=f"pass `--at {format_time(period.to_ms)}`"):
         choose_moment(cluster, location, period.to_ms + 1, "then", "2", None)
