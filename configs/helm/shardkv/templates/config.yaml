@@ -11,7 +11,9 @@ data:
     [cluster]
     nodes = {{ mul (int .Values.nodes.count) (include "shardkv.nodesPerPod" .) }}
     replicas = 3
-    shards = {{ int .Values.shards }}
+    {{- with .Values.shards }}
+    shards = {{ int . }}
+    {{- end }}
     secret_file = "/etc/shardkv/credentials/secret"
 
     [metadata]
