@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -41,8 +40,7 @@ NOT_RUN = "pip install"
 @pytest.fixture
 def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
     """A cluster whose number of nodes is the parameter, by default 1."""
-    nodes = getattr(request, "param", 1)
-    with cluster_world(tmp_path_factory.mktemp("readme"), f"--nodes={nodes}", hashed=False) as running:
+    with cluster_world(tmp_path_factory.mktemp("readme"), f"--nodes={getattr(request, 'param', 1)}") as running:
         yield running
 
 
@@ -57,8 +55,6 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
     for command, output in console_steps(GUIDE):
         if command.startswith(NOT_RUN):
             continue
-        if command.endswith("add-node"):
-            until(lambda: len(shares_of(world)) == 3, timeout_s=60, what="cities on all nodes")
         done = subprocess.run(
             ["bash", "-c", command],
             cwd=tmp_path,
@@ -74,16 +70,6 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
         assert is_as_shown(output, printed), f"{command} printed\n{printed}"
         seen += 1
     assert seen >= 10
-    until(lambda: 1 / 8 < shares_of(world)["node-4"] < 1 / 2, what="the share of the new node")
-
-
-def shares_of(world: ClusterWorld) -> Counter[str]:
-    """Return the share of the data on each node that has more than a twentieth."""
-    sizes = Counter[str]()
-    with Admin(world.address) as admin:
-        for shard in admin.shards():
-            sizes[shard.node] += shard.bytes or 0
-    return Counter({node: size / sizes.total() for node, size in sizes.items() if 20 * size > sizes.total()})
 
 
 def run_the_example(address: str, directory: Path) -> None:
@@ -156,10 +142,9 @@ def test_a_reader_starts_the_cluster_and_finds_the_example_after_a_crash(tmp_pat
 
     with run_cluster_sh(tmp_path, port), Admin(address) as admin:
         assert len(admin.nodes()) == 3
-        [shard] = admin.shards()
-        admin.wait_job(admin.split_shard(shard.id, at="c").id)  # between the balance and the orders
         run_the_example(address, tmp_path)
-        until(lambda: len([shard for shard in admin.shards() if shard.bytes]) > 1)
+        # The keys of the example are on several nodes.
+        until(lambda: len({shard.node for shard in admin.shards() if shard.bytes}) > 1)
 
     with run_cluster_sh(tmp_path, port) as (script, *servers), Client(address, codec="json", timeout=60) as db:
         assert list(db.scan(prefix="order:")) == [(b"order:2026-03-01", 40), (b"order:2026-04-02", 70)]

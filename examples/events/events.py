@@ -95,7 +95,7 @@ def main() -> None:
         parser.error("--megabytes must be above 0")
     count = max(1, round(options.megabytes * 1e6 / EVENT_BYTES))
     with Admin() as admin:
-        admin.create_keyspace(options.keyspace, if_not_exists=True)
+        admin.create_keyspace(options.keyspace, partition="range", if_not_exists=True)
 
     interval = KEEP / count
     first_at = datetime.now(UTC) - KEEP + interval

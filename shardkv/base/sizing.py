@@ -17,9 +17,8 @@ Invariants:
   - each limit is a function of the present inputs. So it also shrinks, as when another node starts on the machine.
 """
 
-from collections.abc import Sized
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from shardkv.limits import MIB
 
@@ -27,16 +26,6 @@ from shardkv.limits import MIB
 
 FIRST_SHARDS = frozendict(hash=16, range=1)
 """The shards of a new keyspace, by partition. No bounds can spread unknown keys, so ranges rely on splits."""
-
-
-def default_partition(*, shards: int | None, split_at: Sized = (), is_cache: bool = False) -> Literal["hash", "range"]:
-    """Return the kind of a new keyspace for which none is named.
-
-    A number of shards spreads unknown keys only by their hash, and a cache is rarely scanned.
-    """
-    return "hash" if (shards is not None or is_cache) and not split_at else "range"
-
-
 SPLIT_NODE_PARTS = 64
 """The setting `split_node_parts` of a new cluster. Each shard costs Python time in every batch, flush and compaction:
 writes to 1,500 shards cost four times as much as those to 16. A node with 64 to 128 can still be balanced to 2%."""

@@ -21,6 +21,7 @@ FORMAT = 2
 """Format 1 lacks the fields from `origin` on."""
 BYTES_MAX = 8 * MIB
 """An operator's ca.pem can be a whole bundle."""
+SHARDS = 32
 _COPY_HINT = "Copy the file that `host up --peers` wrote on the first machine."
 
 
@@ -33,7 +34,7 @@ class JoinFile(_Versioned, frozen=True, kw_only=True):
     peers: list[str]
     """The founders, in the order of their numbers."""
     shards: Annotated[int, msgspec.Meta(ge=0, le=SHARDS_MAX)]
-    """Of a hash keyspace `default`. 0: the cluster chooses its shape."""
+    """0: the cluster chooses their number."""
     secret: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
     ca: KeyPair
     etcd_ca: KeyPair
@@ -58,7 +59,7 @@ def new_join_file(peers: Sequence[str], shards: int | None = None, origin: Origi
         origin=origin,
         cluster=secrets.token_hex(8),
         peers=list(peers),
-        shards=shards or 0,
+        shards=shards or (0 if origin else SHARDS),
         secret=secrets.token_hex(SECRET_BYTES),
         ca=create_authority("shardkv"),
         etcd_ca=create_authority("shardkv etcd"),

@@ -15,6 +15,9 @@ from shardkv.transport.loop import Backoff
 from shardkv.wire.messages import MetaCompare, MetaPut
 
 FOUNDING = "founding/"
+SHARDS_MIN = 32
+SHARDS_PER_NODE = 2
+"""So that every node leads some, and the load of a lost one can go to more than one other."""
 
 
 class Founding(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,6 +27,8 @@ class Founding(msgspec.Struct, frozen=True, kw_only=True):
     machines: int
     """How many take part."""
     own_nodes: int
+    sizes_shards: bool
+    """Whether the number of shards follows that of the nodes."""
 
 
 async def sized(
@@ -37,7 +42,10 @@ async def sized(
         counts[key] = founding.own_nodes
     if len(counts) < founding.machines:
         return None
-    return msgspec.structs.replace(cluster, nodes_wanted=sum(counts.values())), [MetaPut(key, None) for key in counts]
+    nodes = sum(counts.values())
+    # The same number for each node.
+    shards = nodes * max(SHARDS_PER_NODE, -(-SHARDS_MIN // nodes)) if founding.sizes_shards else cluster.shards
+    return msgspec.structs.replace(cluster, nodes_wanted=nodes, shards=shards), [MetaPut(key, None) for key in counts]
 
 
 async def existing_cluster(store: MetaStore) -> ClusterDocument:

@@ -30,7 +30,7 @@ lazy import tomllib
 import msgspec
 
 from shardkv.base.paths import expand_home
-from shardkv.base.sizing import FIRST_SHARDS, default_partition
+from shardkv.base.sizing import FIRST_SHARDS
 from shardkv.base.text_files import unicode_encoding
 from shardkv.base.units import parse_size
 from shardkv.errors import ConfigError
@@ -55,13 +55,13 @@ Duration = Annotated[int, msgspec.Meta(ge=0, le=86_400_000)]
 
 
 class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster on this machine. `partition`, `shards` and `split_at` describe how `default` is created."""
+    """A cluster on this machine. `partition` and `shards` cannot be changed after creation."""
 
     nodes: Annotated[int, msgspec.Meta(ge=1, le=256)] = 3
     replicas: Literal[1, 3, 5] = 1
     routers: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
-    partition: Literal["hash", "range"] = "range"
-    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = FIRST_SHARDS["range"]
+    partition: Literal["hash", "range"] = "hash"
+    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = FIRST_SHARDS["hash"]
     split_at: list[str] = []
     data_dir: Annotated[str, msgspec.Meta(min_length=1)] = "shardkv-data"
     bind: Annotated[str, msgspec.Meta(min_length=1)] = "127.0.0.1"
@@ -296,17 +296,15 @@ def load_config(
         problems += broken_rules(config)
     if problems:
         raise ConfigError(problems, where=where)
-    return msgspec.structs.replace(config, cluster=_with_derived_shape(config.cluster, given))
-
-
-def _with_derived_shape(cluster: ClusterSection, given: frozenset[str]) -> ClusterSection:
-    """Fill in the defaults that depend on other keys."""
-    split_keys, partition = set(cluster.split_at) - {""}, cluster.partition
-    shards = len(split_keys) + 1 if split_keys else cluster.shards if "cluster.shards" in given else None
-    if "cluster.partition" not in given:
-        partition = default_partition(shards=shards, split_at=split_keys)
-    nodes = max(cluster.nodes, cluster.replicas)
-    return msgspec.structs.replace(cluster, nodes=nodes, partition=partition, shards=shards or FIRST_SHARDS[partition])
+    if config.cluster.replicas > config.cluster.nodes:
+        cluster = msgspec.structs.replace(config.cluster, nodes=config.cluster.replicas)
+        config = msgspec.structs.replace(config, cluster=cluster)
+    if split_count := len(set(config.cluster.split_at) - {""}):
+        return msgspec.structs.replace(config, cluster=msgspec.structs.replace(config.cluster, shards=split_count + 1))
+    if "cluster.shards" in given:
+        return config
+    cluster = msgspec.structs.replace(config.cluster, shards=FIRST_SHARDS[config.cluster.partition])
+    return msgspec.structs.replace(config, cluster=cluster)
 
 
 # Reading

@@ -153,7 +153,7 @@ def _cluster_of(python, replicas):
     with scratch() as directory:
         world = ClusterWorld(directory)
         options = [f"--port={world.port}", f"--data-dir={world.data_dir}", "--nodes=3", f"--replicas={replicas}"]
-        command = [python, "-m", "shardkv", "cluster", "up", "--partition=hash", *options]
+        command = [python, "-m", "shardkv", "cluster", "up", *options]
         with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as launcher:
             try:
                 assert any(b"is ready" in line for line in launcher.stdout), "The cluster did not start."

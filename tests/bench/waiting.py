@@ -78,7 +78,7 @@ async def measure(cluster: BenchStore, wait: Callable[[AsyncClient, str], Awaita
 
 def costs(effort: Effort) -> Iterator[str]:
     most = effort.scaled(WAITERS, least=10)
-    yield f"""One node has 16 hash shards. The waiters have a log, key, topic or queue each, and share {CLIENTS}
+    yield f"""One node has the default 16 shards. The waiters have a log, key, topic or queue each, and share {CLIENTS}
         `AsyncClient`s. Each row is a single run: the {MEASURED_S} seconds that start {SETTLE_S} seconds after the last
         one has arrived. Older watches call less often."""
     rows = []

@@ -106,12 +106,15 @@ def test_a_path_that_a_unit_cannot_name_is_refused(text):
         disks.parse_directory(text)
 
 
-async def test_a_new_cluster_waits_for_the_nodes_of_all_machines(tmp_path):
+@pytest.mark.parametrize(("sizes_shards", "shards"), [(True, 72), (False, 8)])
+async def test_a_new_cluster_is_sized_for_the_nodes_of_all_machines(tmp_path, sizes_shards, shards):
     requested = ClusterDocument("", 3, "hash", 8, [], replicas=3)
-    parts = [Founding(name=f"m{nodes}", machines=3, own_nodes=nodes) for nodes in (4, 12, 20)]
+    parts = [
+        Founding(name=f"m{nodes}", machines=3, own_nodes=nodes, sizes_shards=sizes_shards) for nodes in (4, 12, 20)
+    ]
     async with contextlib.aclosing(SqliteStore(tmp_path)) as store:
         first, *others = await asyncio.gather(*(open_cluster(store, requested, part) for part in parts))
-        assert (first.nodes_wanted, first.shards) == (36, 8) and others == [first, first]
+        assert (first.nodes_wanted, first.shards) == (36, shards) and others == [first, first]
         assert not (await store.read(FOUNDING)).entries
 
 

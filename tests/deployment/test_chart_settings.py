@@ -84,12 +84,3 @@ def test_a_job_applies_a_setting_only_if_it_is_set(name, step):
         assert rendered.returncode == 0, rendered.stderr
         assert re.findall(r"helm_hooks, (\w+-o\w+)", rendered.stdout) == steps
     assert f"{name} must be true or false" in render("--set", f"{name}=500").stderr
-
-
-@needs("helm")
-@pytest.mark.long
-@pytest.mark.parametrize(("options", "lines"), [((), []), (("--set", "shards=32"), ["shards = 32"])])
-def test_the_chart_names_shards_only_if_its_values_do(options, lines):
-    rendered = render("--show-only", "templates/config.yaml", *options).stdout
-    assert "[cluster]" in rendered
-    assert [line.strip() for line in rendered.splitlines() if "shards =" in line] == lines

@@ -30,8 +30,6 @@ LOAD = """python -c "from shardkv import Client
 db = Client()
 db.put_many({b'row:%d' % number: b'%d' % number * 20 for number in range(20_000)})
 print(db.put('first', 'a'), db.watch(prefix='first', keep=3600).cursor)" """
-START = "--insecure --partition hash"
-"""Open for the guest, and with keys on all nodes from the first one."""
 # The machines have no package index, so the script finds its environment installed.
 CHECKOUT = f"""cp {PROJECT}/run_cluster.sh . && mkdir .venv && ln -s {sys.prefix}/bin .venv/ &&
 echo "$(cksum </dev/null) {HOME}" >.venv/.shardkv-installed"""
@@ -65,7 +63,7 @@ def test_from_one_machine_to_many(tmp_path):
         a, b, c, d, e, _ = world.net.addresses.values()
         developer.boot(world)
         mount_disks(world, "box-1")
-        launcher = developer.start(world, "launcher", f"{CHECKOUT} && ./run_cluster.sh {START}")
+        launcher = developer.start(world, "launcher", f"{CHECKOUT} && ./run_cluster.sh --insecure")  # for the guest
         until(lambda: "is ready" in launcher() or "exit" in launcher(), timeout_s=120)
         version, cursor = developer.run(world, LOAD).split()
         follow = developer.start(world, "follow", "shardkv backup follow backups")

@@ -25,7 +25,7 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
         a, b, c, _ = world.net.addresses.values()
         world.boot("box-1")
         mount_disks(world, "box-1")
-        up(world, "box-1", f"{a} --peers {a},{b},{c} {DISKS} --routers 2 --shards 35")
+        up(world, "box-1", f"{a} --peers {a},{b},{c} {DISKS} --routers 2")
         shutil.copy(world.path("box-1", "/root/cluster.join"), tmp_path)
         provide(world, "box-2")
         up(world, "box-2", f"{b} --join cluster.join --nodes 2")

@@ -5,9 +5,8 @@ image: ""
 imagePullSecrets: []
 # The existing Secret from `shardkv host kubernetes-secret`. Default: the name of the release.
 secretName: ""
-# "" creates the default keyspace with ranges, which are split as it grows. A number makes it a hash keyspace with that
-# many shards: take at least two for each node. It applies only at the installation.
-shards: ""
+# Shards of the default keyspace: at least two for each node. Cannot be changed here after the installation.
+shards: 32
 # true makes reads much cheaper, but their freshness then depends on clocks: see "Read leases" in docs/replication.md.
 # Each installation and upgrade applies true or false, without restarts. "" keeps the cluster's setting, initially false.
 readLeases: ""

@@ -17,7 +17,7 @@ from shardkv.backup.location.key_file import PlainLocation
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.results import Progress, Restored
 from shardkv.base.names import check_name
-from shardkv.base.sizing import FIRST_SHARDS, default_partition
+from shardkv.base.sizing import FIRST_SHARDS
 from shardkv.base.units import TTL_MS_MAX, size_text
 from shardkv.control.planning.placement import check_replicas
 from shardkv.control.state.keyspaces import active_nodes
@@ -105,9 +105,8 @@ def bulk_load(
     `import_files`. The workers need no login, but must share `build_dir`. Each keeps `memory_bytes` of rows in memory.
 
     `replace`: delete all rows, tables and queues of the keyspace, also those written during the load. Without it, the
-    keyspace must be new or empty. `partition` and `replicas` default to those of the existing keyspace. A new one is
-    partitioned by range, or by hash if you pass `shards`. The `shards` and the keys to `split_at` default to what suits
-    the data.
+    keyspace must be new or empty. `partition` and `replicas` default to those of the existing keyspace. The `shards`
+    and the keys to `split_at` default to what suits the data.
 
     Raises InvalidArgument for a bad row, and for a repeated key unless `last_wins`. After an error, `resume` continues
     a load of files.
@@ -239,7 +238,7 @@ def _destination(
     if replicas is None and old is not None:
         replicas = old.replicas
     check_replicas(topology, 1 if replicas is None else replicas, len(active_nodes(topology)))
-    partition = partition or (old.partition if old else default_partition(shards=shards))
+    partition = partition or (old.partition if old else "hash")
     old_shards = old.shards if old is not None and old.partition == partition else 0
     return _Destination(
         topology,

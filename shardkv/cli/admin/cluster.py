@@ -196,7 +196,7 @@ def up(
       shardkv cluster up
       shardkv cluster up --replicas 3
       shardkv cluster up --nodes 1 --port 7500 --data-dir /tmp/one
-      shardkv cluster up --partition hash --detach
+      shardkv cluster up --partition range --split-at m --detach
     \f
     # What a start remembers
 

@@ -98,7 +98,7 @@ _skip_option = click.option(
 @click.option(
     "--shards",
     type=click.IntRange(1, SHARDS_MAX),
-    help="Give a new cluster a hash keyspace with this many shards.  [default: a range keyspace]",
+    help="Shards of a new cluster.  [default: 32; with the three options above, also at least 2 per node]",
 )
 @click.option(
     "--zone",
@@ -152,9 +152,10 @@ def up(**options: Any) -> int:
 
     # Several nodes and disks
 
-    A range keyspace spreads over all nodes as it grows. A hash keyspace needs two shards for each node, and the status
-    says when it has too few. Several nodes on a machine turn off `replace_on_same_host`, so that no repair puts two
-    copies on one machine.
+    If you create a cluster with --nodes, --disk or --routers, its default keyspace has at least two shards for each
+    node of all peers, unless you pass `--shards`. Other keyspaces get 16 shards by default, and adopted ones keep
+    theirs. The status says when that is too few. Several nodes on a machine also turn off `replace_on_same_host`, so
+    that no repair puts two copies on one machine.
 
     Mount a new disk before you pass it: the command refuses a directory on the root file system, unless you create
     `DIR/shardkv` yourself.

@@ -130,7 +130,12 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
         check_name(settings["name"], "metadata process")
         founding = None
         if given["founders"] is not None:
-            founding = Founding(name=settings["name"], machines=given["founders"], own_nodes=given["own_nodes"])
+            founding = Founding(
+                name=settings["name"],
+                machines=given["founders"],
+                own_nodes=given["own_nodes"],
+                sizes_shards="cluster.shards" not in config.given,
+            )
         shares = share_open_files(config.limits)
         options = MetaSettings(
             **settings,

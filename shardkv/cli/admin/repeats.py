@@ -6,7 +6,6 @@ Invariant: a repeated command succeeds only on evidence from the cluster. A name
 from collections.abc import Callable
 from typing import Any
 
-from shardkv.base.sizing import default_partition
 from shardkv.base.units import counted, printable, size_text
 from shardkv.errors import InvalidArgument
 lazy from shardkv.admin import Admin, Job, Keyspace
@@ -67,11 +66,8 @@ def check_same_keyspace(admin: Admin, found: Keyspace, asked: dict[str, Any]) ->
     first_shards = topology.keyspace_documents[found.name].shards
     evicts = bool(asked["cache"]) or asked["when_full"] == "evict"
     maximum = "no maximum size" if found.max_bytes is None else f"a maximum size of {size_text(found.max_bytes)}"
-    partition = asked["partition"]
-    if partition is None and (asked["shards"] or asked["split_at"]):
-        partition = default_partition(shards=asked["shards"], split_at=asked["split_at"])
     checks = [
-        (partition in (None, found.partition), f"is partitioned by {found.partition}"),
+        (found.partition == asked["partition"], f"is partitioned by {found.partition}"),
         (asked["shards"] in (None, first_shards, found.shards), f"has {counted(found.shards, 'shard')}"),
         *((key in starts, f"has no shard that starts at {printable(key)}") for key in asked["split_at"] if key),
         (asked["replicas"] in (None, found.replicas), f"has {counted(found.replicas, 'replica')}"),

@@ -29,7 +29,7 @@ class Comparison(ExitStack):
         blobs_mb = self._orders * BLOB_BYTES_PER_ORDER / 1e6
         yield f"""One caller uses {self._orders:,} orders, which have nine fields and about 230 bytes as JSON. A row
             that names no number uses them all, or {blobs_mb:g} MB of large, random values. The peer's call follows a
-            semicolon. shardkv has the defaults of `cluster up`: three nodes, one copy and range keyspaces. PostgreSQL
+            semicolon. shardkv has the defaults of `cluster up`: three nodes, one copy and hash keyspaces. PostgreSQL
             and Redis use TCP, with psycopg and redis-py with `hiredis`."""
         yield """A figure is the CPU time of the caller, its commands and all servers, less what idle servers use. A
             turn that writes much lasts until the servers are idle. Rows that are still in a memtable by then are

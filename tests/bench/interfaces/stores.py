@@ -68,7 +68,7 @@ class BenchCluster(ComparedStore):
 
     def __init__(self, orders: Orders) -> None:
         super().__init__(orders)
-        self.servers = self.enter_context(launched("--partition=range"))
+        self.servers = self.enter_context(launched())
         self.address = self.servers.address.removeprefix("shardkv://")
         self.environment["SHARDKV_ROUTER"] = self.address
 
@@ -87,7 +87,7 @@ class BenchCluster(ComparedStore):
         admin = self.servers.admin
         if any(keyspace.name == "scratch" for keyspace in admin.keyspaces()):
             admin.drop_keyspace("scratch")
-        admin.create_keyspace("scratch", partition="range")
+        admin.create_keyspace("scratch")
         return "scratch"
 
     def fill(self, db: Client) -> None:
@@ -103,7 +103,7 @@ class BenchCluster(ComparedStore):
     @cached_property
     def table(self):
         """The table of orders in the keyspace `tables`, in files."""
-        self.servers.admin.create_keyspace("tables", partition="range")
+        self.servers.admin.create_keyspace("tables")
         table = self.client("tables").table(TABLE)
         table.load(self.orders.records)
         self.servers.settle()

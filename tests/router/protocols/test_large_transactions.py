@@ -70,7 +70,7 @@ def test_the_most_keys_are_committed_and_one_more_is_refused_whole(small, write,
 def test_a_full_database_keeps_none_of_the_deletes(small):
     old = [f"old:{number}" for number in range(KEYS_MAX // 2)]
     with Admin(small.address) as admin, connect(small, 2) as server:
-        admin.create_keyspace("2", partition="hash")
+        admin.create_keyspace("2")
         admin.set_size("2", 20_000)
         by_mset(server, old, "x")
         with server.pipeline() as pipeline, pytest.raises(exceptions.OutOfMemoryError):

@@ -72,7 +72,7 @@ def test_all_mistakes_are_reported_at_once(tmp_path: Path) -> None:
     [
         ("[cluster\n", "not valid TOML"),
         ("cluster = 3\n", "cluster is a section"),
-        ("[cluster]\npartition = 'hash'\nsplit_at = ['a']\n", "partition is 'hash'"),
+        ("[cluster]\nsplit_at = ['a']\n", "partition is 'hash'"),
         ("[cluster]\npartition = 'range'\nshards = 5\nsplit_at = ['a']\n", "split_at makes 2"),
         ("[limits]\nframe_bytes_max = 1000000\n", "frame_bytes_max = 1000000 is too small"),
         ("[engine]\nl0_stall_tables = 4\n", "l0_stall_tables = 4 must be above"),
@@ -125,21 +125,6 @@ def test_a_dash_is_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"[")))
     with pytest.raises(ConfigError, match="1 problem in standard input"):
         load_config("-")
-
-
-@pytest.mark.parametrize(
-    ("keys", "partition", "shards"),
-    [
-        ({}, "range", 1),
-        ({"shards": 1}, "hash", 1),
-        ({"partition": "hash"}, "hash", 16),
-        ({"partition": "range", "shards": 4}, "range", 4),
-        ({"split_at": ["m"], "shards": 2}, "range", 2),
-    ],
-)
-def test_a_new_cluster_has_ranges_unless_it_names_a_number_of_shards(keys, partition, shards) -> None:
-    cluster = load_config(options={f"cluster.{key}": value for key, value in keys.items()}).cluster
-    assert (cluster.partition, cluster.shards) == (partition, shards)
 
 
 def test_cuts_decide_the_number_of_shards() -> None:

@@ -11,9 +11,7 @@ data:
     [cluster]
     nodes = {{ mul (int .Values.nodes.count) (include "shardkv.nodesPerPod" .) }}
     replicas = 3
-    {{- with .Values.shards }}
-    shards = {{ int . }}
-    {{- end }}
+    shards = {{ int .Values.shards }}
     secret_file = "/etc/shardkv/credentials/secret"
 
     [metadata]

@@ -84,7 +84,7 @@ bulk_options = combined(
     click.option(
         "--partition",
         type=click.Choice(["hash", "range"]),
-        help="With --bulk: how keys are assigned to shards.  [default: the keyspace's, else range; hash with --shards]",
+        help="With --bulk: how keys are spread over shards.  [default: the keyspace's, else hash]",
     ),
     click.option(
         "--shards", type=int, metavar="N", help="With --bulk: number of shards.  [default: by the size of the data]"

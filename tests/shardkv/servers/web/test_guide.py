@@ -28,7 +28,7 @@ def test_the_guide_is_true(tmp_path, monkeypatch, capsys):
     (up, summary), *steps = re.findall(r"^\$ shardkv (.*?)\n(.*?)(?=^\$ |^```)", GUIDE, re.M | re.S)
     assert len(steps) == 3
     try:
-        printed = run(f"{up} --port {port} --web-port {web_port} --partition hash")  # so that node-2 has keys
+        printed = run(f"{up} --port {port} --web-port {web_port}")
         assert matches(summary.replace("7480", str(web_port)), printed), printed
         with (
             Client(direct=False, timeout=30) as db,
