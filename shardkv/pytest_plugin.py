@@ -34,6 +34,8 @@ lazy import shardkv.launcher.up
 TIMEOUT_S = 60.0
 """Timeout for starting the cluster, and for adding and removing a node."""
 POLL_INTERVAL_S = 0.02
+SHARDS = 16
+"""A test writes too few keys to split a keyspace, and should still meet several shards."""
 CONFIG = """
 [launcher]
 restart_most_ms = 100  # however often the tests kill a node
@@ -66,6 +68,8 @@ class ShardkvCluster:
 
     - `shardkv_nodes`: the number of storage nodes. A cluster with one node starts faster. Default: 3.
     - `shardkv_replicas`: the copies of each shard, 1, 3 or 5. `wipe_node` needs at least 3. Default: 1.
+    - `shardkv_partition`: the kind of each test's keyspace, which has 16 shards. With `hash`, even a few keys reach all
+      nodes. With `range`, the shards divide the keys by their first character. Default: `hash`.
 
     To share data among tests, use `shardkv_cluster_factory` in a fixture with a wider scope. It gives the same object,
     with a keyspace of its own:
@@ -227,6 +231,7 @@ _DEFAULT_CLUSTER = _DefaultCluster()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("shardkv_nodes", "Storage nodes of the cluster behind the fixture shardkv_cluster.", default="3")
     parser.addini("shardkv_replicas", "Copies of each shard in that cluster: 1, 3 or 5.", default="1")
+    parser.addini("shardkv_partition", "The kind of each test's keyspace: hash or range.", default="hash")
 
 
 @pytest.fixture(scope="session")
@@ -269,12 +274,14 @@ ClusterFactory = Callable[[], contextlib.AbstractContextManager[ShardkvCluster]]
 
 
 @pytest.fixture(scope="session")
-def shardkv_cluster_factory(_shardkv_running: tuple[str, Path, Iterator[int]]) -> ClusterFactory:
+def shardkv_cluster_factory(
+    pytestconfig: pytest.Config, _shardkv_running: tuple[str, Path, Iterator[int]]
+) -> ClusterFactory:
     """`shardkv_cluster` for fixtures of any scope: `with shardkv_cluster_factory() as cluster: yield cluster`.
 
     Each block gets an empty keyspace of the same cluster, and is cleaned up like a test.
     """
-    return functools.partial(_with_new_keyspace, *_shardkv_running)
+    return functools.partial(_with_new_keyspace, *_shardkv_running, pytestconfig.getini("shardkv_partition"))
 
 
 @pytest.fixture
@@ -288,14 +295,16 @@ def shardkv_cluster(shardkv_cluster_factory: ClusterFactory) -> Iterator[Shardkv
 
 
 @contextlib.contextmanager
-def _with_new_keyspace(address: str, data_dir: Path, numbers: Iterator[int]) -> Iterator[ShardkvCluster]:
+def _with_new_keyspace(
+    address: str, data_dir: Path, numbers: Iterator[int], partition: Any
+) -> Iterator[ShardkvCluster]:
     if not shardkv.launcher.state.ClusterPaths(data_dir).lock.exists():
         raise LaunchError(f"The data directory {data_dir} of the cluster for the tests was deleted or moved.")
     pid, cleanup = os.getpid(), contextlib.ExitStack()
     keyspace = f"test-{pid}-{next(numbers)}"  # forked children continue with the same numbers
     with _DEFAULT_CLUSTER.at(f"shardkv://{address}/{keyspace}"):
         with _admin(address) as admin:
-            admin.create_keyspace(keyspace)
+            admin.create_keyspace(keyspace, partition=partition, shards=SHARDS)
         cleanup.callback(_drop, address, keyspace)
         try:
             yield ShardkvCluster(address, keyspace, data_dir, cleanup)

@@ -174,7 +174,7 @@ def _check_shape(config: Config, known: ClusterFile, layout: ClusterPaths, nodes
         split_at = f", split at {', '.join(known.split_at)}" if known.split_at else ""
         raise LaunchError(
             f"{where} partition {known.partition} and {counted(known.shards, 'shard')}{split_at}; "
-            "these cannot be changed after creation.",
+            "these options apply only to a new cluster.",
             hint="Omit --partition, --shards and --split-at, or choose another --data-dir.",
         )
 

@@ -55,7 +55,7 @@ Duration = Annotated[int, msgspec.Meta(ge=0, le=86_400_000)]
 
 
 class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster on this machine. `partition` and `shards` cannot be changed after creation."""
+    """A cluster on this machine. `partition`, `shards` and `split_at` describe how `default` is created."""
 
     nodes: Annotated[int, msgspec.Meta(ge=1, le=256)] = 3
     replicas: Literal[1, 3, 5] = 1

@@ -302,7 +302,7 @@ def test_what_is_fixed_when_a_cluster_is_made_cannot_be_changed(stopped: Cluster
     for option, value in (("--shards", "3"), ("--partition", "range")):
         code, printed = up("--data-dir", str(stopped.data_dir), option, value)
         assert code in {2, 3}, printed
-        assert "cannot be changed after creation" in printed
+        assert "apply only to a new cluster" in printed
 
 
 @pytest.mark.long

@@ -50,6 +50,20 @@ def test_each_test_gets_the_cluster_as_new(pytester: pytest.Pytester) -> None:
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=5)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("line", "partition"), [("", "hash"), ("shardkv_partition = range", "range")])
+def test_the_keyspace_has_several_shards_of_the_chosen_kind(pytester, line, partition):
+    pytester.makeini(f"[pytest]\nshardkv_nodes = 1\n{line}\n")
+    pytester.makepyfile(f"""
+        from shardkv import Admin
+
+        def test_shards(shardkv_cluster):
+            with Admin() as admin:
+                assert [each.partition for each in admin.shards(shardkv_cluster.keyspace)] == [{partition!r}] * 16
+        """)
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=1)
+
+
 def test_pytest_finds_the_fixture(pytester: pytest.Pytester) -> None:
     done = pytester.runpytest_inprocess("--fixtures")
     done.stdout.fnmatch_lines(["shardkv_cluster -- *", "    A real shardkv cluster with an empty keyspace*"])

@@ -126,7 +126,7 @@ class AsyncClientBatches[Out: (bytes, str) = bytes, Value = Out, In = Text](Asyn
         Returns None if the batch spans several shards or is empty; an empty batch is not sent and its conditions are
         not checked. `if_versions`: apply the batch only if each of these keys has this version (0: does not exist).
         The keys need not be in the batch. `atomic`: if false, each shard applies or refuses its own part, which is
-        faster across shards. Conditions then require that all keys are in one shard, as with a common {tag}.
+        faster across shards. Conditions then require that all keys share a shard, as one {tag} does in a hash keyspace.
 
         Raises BatchTooLarge if the batch does not fit in one request, ConditionFailed if a version differs, and
         InvalidArgument, with the keys, if `if_versions` is used across shards with `atomic=False`.

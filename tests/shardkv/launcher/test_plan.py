@@ -44,7 +44,7 @@ def test_asking_for_what_it_is_changes_nothing(tmp_path: Path) -> None:
             "2 nodes; --nodes does not change that. Omit it: once the cluster is up, `shardkv cluster add-node`",
         ),
         ({"cluster__nodes": 1}, "was created with 2 nodes"),
-        ({"cluster__shards": 8}, "partition range and 3 shards, split at g, p; these cannot be changed"),
+        ({"cluster__shards": 8}, "partition range and 3 shards, split at g, p; these options apply only"),
         ({"cluster__partition": "hash"}, "partition range and 3 shards"),
         ({"cluster__partition": "range", "cluster__split_at": ["g", "q"]}, "split at g, p"),
     ],
