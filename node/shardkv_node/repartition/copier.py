@@ -81,7 +81,7 @@ class _Batch:
 
 
 @dataclass(slots=True)
-class _Source:
+class _CopiedShard:
     """The tablet of an old shard, or its hidden tablet."""
 
     tablet: Tablet
@@ -166,7 +166,7 @@ class Copier:
         self._targets = [_Target(context, peers, node) for node in self._new.nodes]
         for route, owner in zip(self._new.routes, self._new.owners, strict=True):
             self._targets[owner].routes.append(route)
-        self._sources: list[_Source] = []
+        self._sources: list[_CopiedShard] = []
         self.progress = ChangeProgress(attempt.id, self.shards[0].id, "ship")
         self.progress.bytes_total = sum(context.store.tablets.size(each).data_bytes for each in self.tablets)
         self._pacing = Pacing(self.progress, self._rate_bytes_s, self._is_paused)
@@ -229,7 +229,7 @@ class Copier:
             tablet = store.catalog.tablets[number]
             tablet.changed = set()
             last_version = max([tablet.last_version, *(table.meta.max_version for table in tablet.tables())])
-            self._sources.append(_Source(tablet, shard, last_version))
+            self._sources.append(_CopiedShard(tablet, shard, last_version))
 
     async def _copy(self) -> None:
         if not self._has_replicas:
@@ -304,7 +304,7 @@ class Copier:
                 bytes_left -= len(key) + len(value or b"")
         return batch, taken
 
-    async def _send_page(self, source: _Source) -> None:
+    async def _send_page(self, source: _CopiedShard) -> None:
         store, tablet = self._context.store, source.tablet
         while not all(memtable.feed_order() for memtable in tablet.memtables()):
             await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""`Leader`: takes one attempt from the choice of the new shards to its commit.
+"""`RepartitionLeader`: takes one attempt from the choice of the new shards to its commit.
 
 Invariant: it commits only with the answers of all in-sync replicas of the old shards under the current seal (K4), and
 only while no shard has had another owner since the copy started (K3).
@@ -39,7 +39,7 @@ SWITCH_SHARE = 0.6
 """Of `fence_limit_s`: the time from the drain to the commit. The rest is for the start of the new shards."""
 
 
-class Leader:
+class RepartitionLeader:
     """The leader of one attempt. `transact` returns once a transaction is applied, or can no longer be built."""
 
     def __init__(

@@ -27,7 +27,7 @@ from shardkv.wire.messages import Op
 from shardkv.wire.partitions import Divide
 from shardkv_node.reads.split_keys import PARTS_MAX, split_keys
 from shardkv_node.repartition.copier import Copier
-from shardkv_node.repartition.leader import STEP_TIMEOUT_S, Leader
+from shardkv_node.repartition.leader import STEP_TIMEOUT_S, RepartitionLeader
 from shardkv_node.repartition.messages import AttemptFailed, CopyRows, RepartitionState, RepartitionStep, digest_of
 from shardkv_node.repartition.receiver import Receiver
 from shardkv_node.replication.links import peer_name
@@ -106,7 +106,9 @@ class RepartitionService:
         if local is None:
             local = self._attempts[attempt.id] = _LocalAttempt(keyspace, attempt)
             if (attempt.leader, attempt.incarnation) == (self._name, self._context.me().incarnation):
-                local.tasks.start(Leader(self._context, self._peers, self._transact, keyspace, attempt).run())
+                local.tasks.start(
+                    RepartitionLeader(self._context, self._peers, self._transact, keyspace, attempt).run()
+                )
         if attempt.seal not in (0, local.watched_seal) and self._name in topology.shards.copies.get(keyspace, ()):
             local.tasks.start(self._end_seal_later(local, attempt.seal))
         local.watched_seal = attempt.seal

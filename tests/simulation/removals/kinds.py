@@ -27,7 +27,7 @@ KIND_REMOVALS = {
     "K2": (
         "kind_changes_under_writes_to_copied_keys",
         "has missed a write",
-        (copier._Source.take_changed, "self.tablet.changed or set()", "set()"),
+        (copier._CopiedShard.take_changed, "self.tablet.changed or set()", "set()"),
     ),
     "K3": (
         "kind_changes_across_a_restart",

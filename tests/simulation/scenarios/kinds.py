@@ -16,7 +16,7 @@ from shardkv.wire.messages import Kind
 from shardkv.wire.transactions import commit_frame
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.columns import expand_u64
-from shardkv_node.repartition.leader import Leader
+from shardkv_node.repartition.leader import RepartitionLeader
 from shardkv_node.repartition.receiver import Receiver
 from shardkv_node.replication.core.membership import START_GRACE_S
 from tests.simulation.sites import Sites
@@ -160,7 +160,10 @@ def copied_rows_of_a_key_have_rising_versions():
     job = _paused_after_its_scan(s)
     s.admin.pause_job(job.id)
     s.admin.set_job_rate(job.id, 0)
-    with patch.object(Memtable, "apply", note), patch.object(Leader, "_switch", lambda *_: asyncio.sleep(0, "Later.")):
+    with (
+        patch.object(Memtable, "apply", note),
+        patch.object(RepartitionLeader, "_switch", lambda *_: asyncio.sleep(0, "Later.")),
+    ):
         s.admin.resume_job(job.id)
         for change in put(b"1"), DELETION, put(b"2"):
             assert s.db.commit(dict.fromkeys(keys, change)).succeeds
