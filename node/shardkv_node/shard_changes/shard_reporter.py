@@ -49,10 +49,10 @@ TAIL_ROWS = 64
 MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 """Size from which the middle key of a shard is determined (range keyspaces only), since that may read from disk."""
 MIDDLE_KEY_AGE_MAX_S = 30.0
-MIDDLE_KEY_CHANGE_MAX = 1 / 4
+MIDDLE_KEY_CHANGE_MAX = 1 / 16
 """The middle key and the census are renewed after that time, and whenever the size has changed by this share."""
-CENSUS_CHANGE_MAX = 1 / 16
-"""The same for the census of a shard that may be about to reach the keys for a first split."""
+CENSUS_CHANGE_MAX = 1 / 4
+"""That share for the census of a shard that has enough keys for a first split. Its exact count no longer matters."""
 LIVE_SHARE_MIN = 3 / 4
 """With fewer live bytes, the middle key comes from their samples instead of the indexes of the tables."""
 WAIT_MS_MAX = 10_000
@@ -314,7 +314,7 @@ class ShardReporter:
             return
         now, tablet = monotonic(), self._store.tablets.find(number)
         is_old = tablet.last_version != stats.census_of_version and now - stats.census_at > MIDDLE_KEY_AGE_MAX_S
-        change_max = CENSUS_CHANGE_MAX if stats.keys < sizing.SPREAD_KEYS else MIDDLE_KEY_CHANGE_MAX
+        change_max = MIDDLE_KEY_CHANGE_MAX if stats.keys < sizing.SPREAD_KEYS else CENSUS_CHANGE_MAX
         is_due = is_old or abs(rows - stats.census_of_rows) > change_max * stats.census_of_rows
         if is_new := not stats.census_of_rows:
             stats.keys = rows
