@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from shardkv.base.sizing import FIRST_SHARDS
 from shardkv.control.commands.restore import swap_some
-from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.terms import TERM_GAP_MIN, grant_term, highest_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.shard_changes import next_shard_id
@@ -41,6 +40,7 @@ from shardkv.topology.tokens import tag_range
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 from shardkv.wire.spans import separator
+lazy from shardkv.control.planning.planner import Plan
 
 ASSUMED_BYTES_S = 20_000_000
 """The speed of the copy for an estimate, if no rate is set."""
