@@ -269,6 +269,7 @@ def watch(admin: Admin, job: Job) -> Job:
             for job in states_of(admin, job):  # noqa: B020
                 progress.show(job)
         except KeyboardInterrupt as error:
+            current_output().detail["job"] = job.id
             raise click.Abort() from RuntimeError(
                 f"Job {job.id} continues in the background; `shardkv job cancel {job.id}` cancels it. {error}".rstrip()
             )

@@ -21,6 +21,8 @@ class JsonOutput:
         """Whether the command prints results as it runs, rather than one at its end."""
         self.is_answer = False
         """Whether exit code 1 only says that a key or job does not exist, which the result shows."""
+        self.detail: dict[str, Any] = {}
+        """What a command adds to the detail of its error, such as the job that continues after Ctrl-C."""
         self._held: list[Any] = []
         self._error: dict[str, Any] | None = None
 
@@ -32,7 +34,7 @@ class JsonOutput:
 
     def fail(self, code: str, message: str, hint: str = "", detail: dict[str, Any] | None = None) -> None:
         """Record why the command fails. That replaces an earlier reason."""
-        self._error = {"code": code, "message": message, "hint": hint, "detail": detail or {}}
+        self._error = {"code": code, "message": message, "hint": hint, "detail": self.detail | (detail or {})}
 
     def finish(self, exit_code: int) -> None:
         """Print what is left, with an error unless the command has succeeded or answered."""

@@ -88,6 +88,14 @@ def test_a_job_that_did_not_finish_keeps_its_fields_beside_the_error(run, router
     assert error_of(done)["code"] == f"job_{state}" and "The disk is full." in error_of(done)["message"]
 
 
+def test_an_interrupt_names_the_job_that_continues(run, router, monkeypatch):
+    monkeypatch.setattr(Admin, "jobs", lambda _: [])
+    monkeypatch.setattr(Admin, "split_shard", lambda *_, **__: Job(7, "split", "running"))
+    monkeypatch.setattr("shardkv.cli.admin_options.states_of", raising(KeyboardInterrupt()))
+    done = run("shard", "split", "1", "--json")
+    assert (done.code, error_of(done)["code"], error_of(done)["detail"]) == (130, "interrupted", {"job": 7})
+
+
 @pytest.mark.parametrize("code", [1, 3])
 def test_a_partial_result_gets_an_error(run, monkeypatch, code):
     command = dict(WITH_JSON)["cluster compact"]
