@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from shardkv import Admin, InvalidArgument, ShardUnavailable, SnapshotLost, Table
+from shardkv import Admin, Client, InvalidArgument, ShardUnavailable, SnapshotLost, Table
 from shardkv.cli.data.export_parquet import parse_schema
 from shardkv.cli.data.export_snapshot import take_snapshot
 from shardkv.client.core.snapshot_calls import close_call
@@ -151,7 +151,15 @@ def test_a_resumed_export_never_mixes_two_moments(db, export, folder, has_ended)
     wait_until_closed()
 
 
-def test_repeated_lost_and_late_tasks(db, folder):
+@pytest.fixture
+def hashed_db(shared_cluster):
+    """A client whose two shards both get some of ROWS."""
+    with Client(shared_cluster.address, keyspace=shared_cluster.new_keyspace("hash", shards=2), timeout=60) as db:
+        yield db
+
+
+def test_repeated_lost_and_late_tasks(hashed_db, folder):
+    db = hashed_db
     db.put_many(ROWS)
     late = []
 
