@@ -25,7 +25,8 @@ class PartitionCalls:
 
         The nodes copy it into new shards, so they need room for a second copy. Keys keep their versions and expiries.
         At the end, requests wait for a moment, open transactions run again, and watches expire. `rate_bytes_s`: the
-        limit for all nodes together; 0 means none. In a hash keyspace, `append` needs a prefix with a `{tag}`.
+        limit for all nodes together; 0 means the cluster's setting. In a hash keyspace, `append` needs a prefix with a
+        `{tag}`.
 
         Raises InvalidArgument if it has that kind already or has lost data, if a disk lacks room, or if a process runs
         an earlier version.

@@ -155,7 +155,8 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     partition: Partition
     """hash: keys are spread over the shards by their hash. range: adjacent keys are in the same shard."""
     state: KeyspaceState
-    """serving: it is in use. being made: it is being created or restored. being dropped: its data is being deleted."""
+    """serving: it is in use. being made: it is being created or restored, or is the copy for a change of kind.
+    being dropped: its data is being deleted."""
     shards: int
     """Current number of shards."""
     bytes: int | None = None
