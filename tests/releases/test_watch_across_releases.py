@@ -45,7 +45,7 @@ def test_old_and_new_clients_wait_for_longer_than_their_keep_during_an_upgrade(t
         with ThreadPoolExecutor() as pool, world.client(timeout=90) as db, db.watch(prefix="new", keep=10) as watch:
             old = pool.submit(release(LAST).run, OLD_WAITER, world.addresses[0])
             assert not watch.poll(QUIET_S)
-            assert {group.renews for group in watch._plan._groups} == {not old_nodes}
+            assert {group.renews for group in watch._plan._groups} == {True}
             db.put("new", "v")
             assert [event.key for event in watch.poll(60)] == [b"new"]
             old.result()

@@ -62,7 +62,7 @@ def keyspace_spreads_through_faults_and_keeps_its_tags_whole():
 
 
 @dataclass
-class Order:
+class _Order:
     number: int
 
 
@@ -86,7 +86,7 @@ def each_node_gets_a_part_and_a_table_and_a_log_stay_whole():
     spreading.spread_few_keys()
     with Client(ROUTERS, keyspace="events", timeout=30) as db:
         db.put_many({f"{letter}{number}": "" for letter in "az" for number in range(15)})
-        db.table(Table("orders", Order, key="number")).put_many([*map(Order, range(120))])
+        db.table(Table("orders", _Order, key="number")).put_many([*map(_Order, range(120))])
         db.transact(lambda tx: [tx.append("log:", "entry") for _ in range(100)])
         run(2)
         story.admin.change_settings(auto_split=True)
