@@ -106,19 +106,22 @@ class ScanBlocks:
                     raise TooManyLargeBlocks
                 course.large_bytes += len(body)
                 return body
-        has_room = cache.has_room()
+        self._keep(cache, key, body, course)
+        return body
+
+    def _keep(self, cache: BlockCache, key: int, body: bytes, course: Course) -> None:
+        has_room, is_short = cache.has_room(), not course.window_bytes
         is_admitted = has_room or cache.admits(key, again=is_short)
         if is_admitted:
             cache.put(key, body, body_charge(len(body)))
         if not has_room and (is_admitted or not is_short or course.continues):
             cache.places.keep(key, body, body_charge(len(body)))
-        return body
 
     def large_value(self, partition: Partition, block: int, course: Course) -> bytes:
         """Return the value of a large row. Raises `Corruption`, `NotInMemory`."""
         cache, offset = self.cache, partition.offsets[block]
         key, end = self.body_base + offset, offset + partition.sizes[block]
-        body: bytes | None = None if cache is None else cache.get(key)
+        body: bytes | None = None if cache is None else cache.get(key) or cache.places.get(key)
         if body is None:
             try:
                 body = self._open(partition, block, offset)
@@ -127,9 +130,8 @@ class ScanBlocks:
                 raise
             if course.window_bytes:
                 self.ahead.passed(partition, offset, end, course)
-            fits, is_short = len(body) <= CACHED_BODY_BYTES_MAX, not course.window_bytes
-            if fits and cache is not None and (cache.has_room() or cache.admits(key, again=is_short)):
-                cache.put(key, body, body_charge(len(body)))
+            if cache is not None and len(body) <= CACHED_BODY_BYTES_MAX:
+                self._keep(cache, key, body, course)
         return self.decode([body], offset).values[-1]
 
     def absent_piece(self, offset: int, size: int) -> FilePiece | None:
