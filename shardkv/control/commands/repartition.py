@@ -19,7 +19,6 @@ from shardkv.control.commands.restore import swap_some
 from shardkv.control.recovery.terms import TERM_GAP_MIN, grant_term, highest_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.shard_changes import next_shard_id
-from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED, submit_job
 from shardkv.control.state.repartitions import lack_of_room, obstacle, shards_in, source_of
 from shardkv.errors import InvalidArgument
@@ -40,7 +39,7 @@ from shardkv.topology.tokens import tag_range
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 from shardkv.wire.spans import separator
-lazy from shardkv.control.planning.planner import Plan
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 ASSUMED_BYTES_S = 20_000_000
 """The speed of the copy for an estimate, if no rate is set."""
@@ -63,12 +62,12 @@ def submit(
     return submit_job(cluster.topology, "split", args, now_ms, rate_bytes_s)
 
 
-def plan(cluster: ClusterState, keyspace: str, partition: Partition, rate_bytes_s: int) -> Plan:
-    """Preview the job: the bytes that it copies, and its time."""
+def estimate(cluster: ClusterState, keyspace: str, partition: Partition, rate_bytes_s: int) -> tuple[int, float]:
+    """Return the bytes that the job would copy, and its time in seconds."""
     _check(cluster, keyspace, partition)
     size = sum(cluster.measurement_of(shard).bytes for shard in shards_in(cluster.topology, keyspace))
     rate = min(rate_bytes_s or cluster.settings.rate_bytes_s or ASSUMED_BYTES_S, ASSUMED_BYTES_S)
-    return Plan([], size, size / rate)
+    return size, size / rate
 
 
 def _check(cluster: ClusterState, keyspace: str, partition: Partition) -> None:

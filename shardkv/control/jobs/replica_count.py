@@ -12,7 +12,6 @@ from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.placement import check_replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed, copies_of, majority, with_learners, without_followers
-from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ACTIVE, new_job
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.state.replica_status import more_nodes, room_problem, waiting_for
@@ -21,6 +20,7 @@ from shardkv.topology.documents import KEYSPACES, NODES, SHARDS, WANTED, Planned
 from shardkv.topology.remedies import Advice, Step, advice, node_addition, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 TTL_CUT_MS_MAX = 1_000
 """The operator must accept a larger difference between the expiry clocks."""

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from shardkv.control.shards.node_report import ShardReport
-from shardkv.control.state.cluster_state import ClusterState
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 SHARD_SHARE_MIN = 0.4
 """Share of a node's load from which the node is busy *with* a shard. Smaller shards can be moved whole."""

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
 from shardkv.control.state.gathering import is_gathered
@@ -20,7 +21,6 @@ from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedM
 from shardkv.topology.history import OUTDATED_HINT
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
-lazy from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from shardkv.control.shards.node_report import NodeReport
-from shardkv.control.state.cluster_state import ClusterState
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 BROKEN_AFTER_MS = 3_000
 """Longer than the nodes differ in noticing that a peer has stopped, or has returned."""

@@ -12,7 +12,6 @@ from shardkv.base.sizing import FIRST_SHARDS, range_split_size
 from shardkv.base.units import size_text
 from shardkv.control.planning.disks import Disks
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
-from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.keyspaces import drop_keyspace
 from shardkv.control.state.shard_sizes import SizeLimits
@@ -21,6 +20,7 @@ from shardkv.topology.documents import KEYSPACES, KeyspaceDocument, Partition, S
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import REPARTITIONS, MetaTxn
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 RANGE_SHARDS_MAX = 256
 """Their bounds must fit into one document. Later splits of range shards are cheap."""

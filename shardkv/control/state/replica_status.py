@@ -8,7 +8,6 @@ import msgspec
 from shardkv.base.units import counted
 from shardkv.control.planning.spread import Spread
 from shardkv.control.shards.replicas import copies_of
-from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ACTIVE
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.state.links import witnesses
@@ -16,6 +15,7 @@ from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.history import has_ended
 from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):

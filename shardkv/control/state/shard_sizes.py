@@ -12,10 +12,10 @@ from shardkv.base.sizing import (
     range_split_size,
     split_size,
 )
-from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.topology.documents import ControllerSettings
 from shardkv.topology.view import DEFAULT_SETTINGS
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 
 class ShardSizes(NamedTuple):

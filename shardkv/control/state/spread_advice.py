@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 from shardkv.control.planning.disks import LOW, Disks
 from shardkv.control.planning.spread import Spread
-from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 
 def how_to_separate(cluster: ClusterState, crowded: Sequence[ShardDocument]) -> Advice:
