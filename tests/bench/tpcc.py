@@ -16,7 +16,7 @@ from tests.bench.stores import BenchStore, launched, networked
 from tests.worlds.tpcc.conditions import violations
 from tests.worlds.tpcc.data import Size, Terminal
 from tests.worlds.tpcc.layouts import ShardKVStore, Tables, TaggedKeys
-from tests.worlds.tpcc.sql import SETTINGS, PostgresStore
+lazy from tests.worlds.tpcc.sql import SETTINGS, PostgresStore
 
 CALLERS, TURN = 8, 200
 """A turn has this many transactions of each caller."""

@@ -3,14 +3,13 @@
 import subprocess
 import sys
 from collections import Counter
-from importlib import import_module
 from importlib.util import find_spec
 
 import psutil
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import capacity, crowds, many_nodes, mongo, overload, postgres, spread
+from tests.bench import capacity, crowds, kinds, many_nodes, mongo, overload, postgres, spread
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.bench.interfaces import __main__ as interfaces
 from tests.bench.stores import BenchStore
@@ -118,8 +117,6 @@ def test_a_section_is_measured_on_a_cluster_with_replicas_tls_and_a_login(tmp_pa
 @pytest.mark.new_interpreters
 @pytest.mark.parametrize("name", ["calls", "busy_nodes", "load", "costs", "orders"])
 def test_the_kinds_of_keyspaces_are_compared(name):
-    pytest.importorskip("psycopg")  # the workload derived from TPC-C imports it
-    kinds = import_module("tests.bench.kinds")
     *_, last = getattr(kinds, name)(Effort(scale=0.01, rounds=1))  # it skips the test without control groups
     head, _, *rows = (line.split(" | ") for line in last.splitlines())
     assert head[1:] == ["range", "hash", "range / hash |"]
@@ -127,9 +124,8 @@ def test_the_kinds_of_keyspaces_are_compared(name):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not postgres.programs(), reason="needs PostgreSQL")
+@pytest.mark.skipif(not (postgres.programs() and find_spec("psycopg")), reason="needs PostgreSQL and psycopg")
 def test_the_tails_of_both_stores_are_measured(tmp_path):
-    pytest.importorskip("psycopg")
     assert bench.main(["tails", "--scale=0.005", "--rounds=1", f"--output={tmp_path}/page.md"]) == 0
     assert "| get, p99.9, ms | " in sections(tmp_path / "page.md")["tails.beside_writes"]
 

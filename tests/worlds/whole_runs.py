@@ -13,6 +13,7 @@ ALLOWED_SKIPS = {
     "this kernel does not let a process change its command line": "No package can add that to a kernel.",
     "the benchmark needs 13 GB of free disk space": "It refuses to leave less than 10 GB free, whatever its size.",
     "needs MongoDB and pymongo": "It tests a benchmark, and no part of shardkv works with MongoDB.",
+    "needs PostgreSQL and psycopg": "It tests a benchmark, and no part of shardkv works with PostgreSQL.",
 }
 """The message of each skip that the battery may have, and why. A missing server is no reason: add it to servers.sh."""
 
