@@ -240,7 +240,10 @@ class CommandRun:
         records = self.db.table(table.table)
         records.migrate(lambda record: record, name=MIGRATION)
         own = {key: item for key, item in self.model[table].items() if key.startswith(table.prefix_of(tenant))}
-        self.command("table", "export", table.name, tenant, file := self.new_file(self.random.choice(TABLE_FILES)))
+        file = self.new_file(self.random.choice(TABLE_FILES))
+        assert self.command("table", "export", table.name, tenant, file, must_succeed=bool(own)) == bool(own)
+        if not own:  # a tenant without records may be a misspelled one
+            return
         assert records.delete_range(tenant) == len(own)
         self.check({table: [{key: item for key, item in self.model[table].items() if key not in own}]})
         self.import_table((table, file, own))
