@@ -7,7 +7,7 @@ The log is a named one, which the reader also trims and moves to new generations
 import asyncio
 from itertools import count
 
-from shardkv import OutcomeUnknown, OutOfBounds
+from shardkv import EntriesTrimmed, OutcomeUnknown, OutOfBounds
 from shardkv.logs.format import LogKeys
 from tests.simulation.workloads.ledger import TIMEOUT_S
 from tests.simulation.workloads.programs import Program
@@ -123,7 +123,11 @@ class Shop:
 
     async def _read(self, db):
         acknowledged, last = [*self._acknowledged.items()], self._seen[-1][0] if self._seen else None
-        self._seen += await self._log.read(db, last)
+        try:
+            self._seen += await self._log.read(db, last)
+        except EntriesTrimmed:  # it never trims beyond its own position
+            self._expect(False, f"A log has lost the entry {last}, which its reader has seen.")
+            return
         missed = {(position, value) for value, position in acknowledged} - {*self._seen}
         self._expect(not missed, f"The reader of a log has missed {sorted(missed)[:3]}.")
         self._story.operations.split_keys[:] = [self._log.prefix + at.encode() + b"\0" for at, _ in self._seen[-1:] * 3]
