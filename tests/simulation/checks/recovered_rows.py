@@ -24,8 +24,9 @@ class RecoveredRows:
     def on_applied(self, rows):
         count, tablets = len(rows.keys), self._applied[scheduler.current().name]
         numbers = [rows.tablets] * count if isinstance(rows.tablets, int) else rows.tablets
-        columns = expand_u64(rows.versions, count), expand_kinds(rows.kinds, count), expand_u64(rows.expiries, count)
-        columns = expand_u64(as_stored(rows).versions, count), *columns
+        kept = as_stored(rows)
+        columns = expand_u64(rows.versions, count), expand_kinds(kept.kinds, count), expand_u64(rows.expiries, count)
+        columns = expand_u64(kept.versions, count), *columns
         for number, key, stored, logged, kind, expiry_ms in zip(numbers, rows.keys, *columns, strict=True):
             tablets[number][key] = logged, 0 if kind == DELETE or expiry_ms else stored
 
