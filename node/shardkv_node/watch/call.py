@@ -229,8 +229,8 @@ class WatchCall:
 
     def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _WatchRound) -> None:
         found.awaited.append(future)
-        if keeper.hands.problem is not None:
-            found.problems.append(problem_of(place.shard, place.part, keeper.hands.problem))
+        if keeper.io.problem is not None:
+            found.problems.append(problem_of(place.shard, place.part, keeper.io.problem))
 
     def _read(
         self, place: _Place, period: ServingPeriod, keeper: Keeper, found: _WatchRound, bytes_max: int

@@ -20,7 +20,7 @@ from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.writes.history import Timer
 from shardkv_node.engine.writes.history_rows import TIMERS, TIMERS_END, decode_timer
 from shardkv_node.reads.long_calls import STEP_ROWS
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 
 NEAR_MIN = 1024
 STORED_PER_NEAR = 16
@@ -68,8 +68,8 @@ class NearTimers:
 class Expiries:
     """The expiries of one shard. `on_clean` is called when no stray timer is left."""
 
-    def __init__(self, hands: Hands, on_clean: Callable[[], None]) -> None:
-        self._hands, self._history, self._on_clean = hands, hands.history, on_clean
+    def __init__(self, io: HistoryIO, on_clean: Callable[[], None]) -> None:
+        self._io, self._history, self._on_clean = io, io.history, on_clean
         self._near = NearTimers()
         self._has_earlier_timer, self._has_work_for_sweep = asyncio.Event(), asyncio.Event()
         self._swept_ms, self._lead_ms = 0, LEAD_MS
@@ -92,29 +92,29 @@ class Expiries:
     async def keep_reviewing(self) -> None:
         while True:
             self._has_earlier_timer.clear()
-            if self._near.earliest_ms > self._hands.store.time_ms():
-                await self._hands.sleep(self._near.earliest_ms, self._has_earlier_timer)
+            if self._near.earliest_ms > self._io.store.time_ms():
+                await self._io.sleep(self._near.earliest_ms, self._has_earlier_timer)
                 continue
-            await self._hands.pace.beat()
-            now_ms = self._hands.store.time_ms()
+            await self._io.pace.beat()
+            now_ms = self._io.store.time_ms()
             while keys := self._near.take_due(now_ms):
-                await self._hands.succeeds(self._review_hints(keys, now_ms))
+                await self._io.succeeds(self._review_hints(keys, now_ms))
                 await asyncio.sleep(0)
 
     async def _review_hints(self, keys: list[bytes], now_ms: int) -> None:
         try:
-            await self._hands.disk.prepare((self._history.timer, key) for key in keys)
+            await self._io.disk.prepare((self._history.timer, key) for key in keys)
             await self._review([key for key in keys if 0 < self._history.timer(key) <= now_ms])
         except ShardKVError:
-            self.on_timers_set((self._hands.store.time_ms() + 1, key) for key in keys)
+            self.on_timers_set((self._io.store.time_ms() + 1, key) for key in keys)
             raise
 
     async def _review(self, keys: list[bytes]) -> None:
         """Review keys. Those that stay due, because they are locked or were just written, return at the next beat."""
         if keys:
-            await self._hands.fetch_timers(keys)
-            await self._hands.write(review=keys)
-            now_ms = self._hands.store.time_ms()
+            await self._io.fetch_timers(keys)
+            await self._io.write(review=keys)
+            now_ms = self._io.store.time_ms()
             self.on_timers_set([(now_ms + 1, key) for key in keys if 0 < self._history.timer(key) <= now_ms])
 
     async def keep_sweeping(self) -> None:
@@ -124,12 +124,12 @@ class Expiries:
             early_ms = horizon_ms - self._lead_ms
             due_ms = early_ms if early_ms > self._swept_ms else horizon_ms
             if self.strays:
-                await self._hands.succeeds(self._remove_strays())
-            elif due_ms <= self._hands.store.time_ms():
-                await self._hands.pace.beat()
-                await self._hands.succeeds(self._sweep(with_strays=False))
+                await self._io.succeeds(self._remove_strays())
+            elif due_ms <= self._io.store.time_ms():
+                await self._io.pace.beat()
+                await self._io.succeeds(self._sweep(with_strays=False))
             else:
-                await self._hands.sleep(due_ms, self._has_work_for_sweep)
+                await self._io.sleep(due_ms, self._has_work_for_sweep)
 
     async def _remove_strays(self) -> None:
         if self.strays[0] == ALL_KEYS:
@@ -141,7 +141,7 @@ class Expiries:
             self._on_clean()
 
     async def _sweep(self, *, with_strays: bool) -> None:
-        near, started_ms = self._near, self._hands.store.time_ms()
+        near, started_ms = self._near, self._io.store.time_ms()
         near.horizon_ms = inf
         try:
             count = await self._walk(ALL_KEYS, with_strays=with_strays)
@@ -149,7 +149,7 @@ class Expiries:
             near.horizon_ms = 0
             raise
         near.capacity = max(NEAR_MIN, count // STORED_PER_NEAR)
-        self._swept_ms = self._hands.store.time_ms()
+        self._swept_ms = self._io.store.time_ms()
         self._lead_ms = LEAD_MS + 2 * (self._swept_ms - started_ms)
 
     async def _walk(self, keys: Span, *, with_strays: bool) -> int:
@@ -157,7 +157,7 @@ class Expiries:
         start: bytes | None
         (start, stop), count = timer_rows(keys), 0
         while start is not None:
-            page, due = await self._hands.in_background(start, stop, partial(self._sort, with_strays=with_strays))
+            page, due = await self._io.in_background(start, stop, partial(self._sort, with_strays=with_strays))
             await self._review(due)
             start, count = page.frontier, count + len(page.keys)
             self._near.capacity = max(self._near.capacity, count // STORED_PER_NEAR)
@@ -165,7 +165,7 @@ class Expiries:
 
     def _sort(self, page: ScanPage, *, with_strays: bool) -> tuple[ScanPage, list[bytes]]:
         """Note the timers of a page that are not due. Returns the page, and the keys to review."""
-        history, now_ms, skipped = self._history, self._hands.store.time_ms(), len(TIMERS)
+        history, now_ms, skipped = self._history, self._io.store.time_ms(), len(TIMERS)
         timers = list(zip(map(decode_timer, page.values), [key[skipped:] for key in page.keys], strict=True))
         self.on_timers_set([timer for timer in timers if timer[0] > now_ms])
         due = [key for time_ms, key in timers if time_ms <= now_ms]

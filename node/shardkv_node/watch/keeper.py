@@ -20,7 +20,7 @@ from shardkv_node.engine.rows.source import NotInMemory, ScanPage
 from shardkv_node.engine.writes.history import HistoryNews
 from shardkv_node.engine.writes.history_rows import CHANGES, CHANGES_END, TIMERS, parse_change_key, time_of
 from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.listing import named_ranges
 from shardkv_node.watch.open_ranges import OpenRanges
@@ -38,15 +38,20 @@ class Keeper:
     """The keeper of one shard. `on_idle`: called once nothing is left to record or to keep."""
 
     def __init__(
-        self, hands: Hands, holds: Holds, open_ranges: OpenRanges, shedding: Shedding, on_idle: Callable[[Keeper], None]
+        self,
+        io: HistoryIO,
+        holds: Holds,
+        open_ranges: OpenRanges,
+        shedding: Shedding,
+        on_idle: Callable[[Keeper], None],
     ) -> None:
-        self.hands, self.history = hands, hands.history
-        self.reader = HistoryReader(hands.store, hands.history)
-        self.waiting = Waiting(hands.history, self.reader)
+        self.io, self.history = io, io.history
+        self.reader = HistoryReader(io.store, io.history)
+        self.waiting = Waiting(io.history, self.reader)
         self.ageless_until_ms = 0
         """Until then no range ends and no change is too old, so that watchers can return after an outage."""
         self._bytes_max, self._is_disk_full = inf, False
-        self._store, self._on_idle = hands.store, on_idle
+        self._store, self._on_idle = io.store, on_idle
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
         self._changed = asyncio.Event()
@@ -64,7 +69,7 @@ class Keeper:
         self._oldest_key, self._oldest_ms = CHANGES, 0
         """No change row is below this key, and the first one is not older than this."""
         self._passes = Passes(self.history, holds)
-        self.expiries = Expiries(hands, on_clean=self._changed.set)
+        self.expiries = Expiries(io, on_clean=self._changed.set)
         self._tasks.start(self._run())
 
     def stop(self) -> None:
@@ -111,7 +116,7 @@ class Keeper:
     def index(self, keys: Span) -> asyncio.Future[None] | None:
         """Give these keys their timers. Requires: they are recorded."""
         with suppress(NotInMemory):  # then `_index` waits for the disk
-            if is_one_key(*keys) and not self.hands.disk.attempt(partial(self._has_wrong_timer, keys[0])):
+            if is_one_key(*keys) and not self.io.disk.attempt(partial(self._has_wrong_timer, keys[0])):
                 return None
         if self._indexed.covers(keys):
             return None
@@ -123,7 +128,7 @@ class Keeper:
         """Repeat a job until it succeeds."""
 
         async def repeat() -> None:
-            while not await self.hands.succeeds(job()):
+            while not await self.io.succeeds(job()):
                 pass
             if not done.done():
                 done.set_result(None)
@@ -134,7 +139,7 @@ class Keeper:
 
     async def _add(self) -> None:
         now_ms, ranges, holds = self._store.time_ms(), list(self._wanted), list(self._wanted_holds)
-        await self.hands.write(
+        await self.io.write(
             record=[(*name, self.open_ranges.next_end_ms(name, now_ms)) for name in ranges],
             hold=[(reader, keep_ms, now_ms + 2 * keep_ms) for reader, keep_ms in holds],
         )
@@ -147,13 +152,13 @@ class Keeper:
         self._changed.set()
 
     async def _index(self, keys: Span) -> None:
-        hands, started = self.hands, self._indexing.get(keys)
+        io, started = self.io, self._indexing.get(keys)
         if is_one_key(*keys):
             await self._review([keys[0]])
         else:
-            async for page in hands.pages(*timer_rows(keys)):
+            async for page in io.pages(*timer_rows(keys)):
                 await self._review([key[len(TIMERS) :] for key in page.keys])
-            async for expiring in hands.expiring_keys(*keys):
+            async for expiring in io.expiring_keys(*keys):
                 await self._review(expiring)
         if started is not None and self._indexing.get(keys) is started:  # else its range has ended in the meantime
             del self._indexing[keys]
@@ -162,9 +167,9 @@ class Keeper:
             self._indexed.add(keys)
 
     async def _review(self, keys: list[bytes]) -> None:
-        await self.hands.fetch_timers(keys)
+        await self.io.fetch_timers(keys)
         if wrong := list(filter(self._has_wrong_timer, keys)):
-            await self.hands.write(review=wrong)
+            await self.io.write(review=wrong)
 
     def _has_wrong_timer(self, key: bytes) -> bool:
         return self.history.timer(key) != (self.history.expiry(key) or 0)
@@ -172,17 +177,17 @@ class Keeper:
     # By the clock
 
     async def _run(self) -> None:
-        while not await self.hands.succeeds(self._begin()):
+        while not await self.io.succeeds(self._begin()):
             pass
         self._tasks.start(self.expiries.keep_reviewing())
         self._tasks.start(self.expiries.keep_sweeping())
         while True:
             self._changed.clear()
-            await self.hands.succeeds(self._keep_up())
+            await self.io.succeeds(self._keep_up())
 
     async def _begin(self) -> None:
         if self.history.position() is None:
-            await self.hands.write()
+            await self.io.write()
 
     async def _keep_up(self) -> None:
         """Do what is due, or wait until something is."""
@@ -194,16 +199,16 @@ class Keeper:
         thins_ms, next_pass = (inf, None) if self._is_disk_full else self._passes.next(self.ageless_until_ms)
         thins_ms += TRIM_EVERY_MS
         if ends_ms <= now_ms:
-            await self.hands.pace.beat()
+            await self.io.pace.beat()
             with self.open_ranges.closing(now_ms) as closed:
-                await self.hands.write(close=closed, end_before_ms=now_ms)
+                await self.io.write(close=closed, end_before_ms=now_ms)
         elif not ranges.entries and self.history.head().is_empty:
             await (self._changed.wait() if self.expiries.strays else self._retire())
         elif self.size > self._bytes_max or (self._is_disk_full and trims_ms <= now_ms):
-            await self._trim(await self.hands.page(self._oldest_key, CHANGES_END))
+            await self._trim(await self.io.page(self._oldest_key, CHANGES_END))
         elif trims_ms <= now_ms:
             await self._wait_for_beat(self._oldest_ms)
-            await self._trim(await self.hands.in_background(self._oldest_key, CHANGES_END, lambda page: page))
+            await self._trim(await self.io.in_background(self._oldest_key, CHANGES_END, lambda page: page))
         elif next_pass is not None and thins_ms <= now_ms:
             await self._wait_for_beat(next_pass.time_ms)
             await self._thin(next_pass)
@@ -211,7 +216,7 @@ class Keeper:
             if await self.shedding.step(self._oldest_key):
                 self._start(self.shedding.free_files)
         else:
-            await self.hands.sleep(min(ends_ms, trims_ms, thins_ms), self._changed)
+            await self.io.sleep(min(ends_ms, trims_ms, thins_ms), self._changed)
 
     def _keep_ms(self, key: bytes) -> int:
         """Return the age at which the change row with this key is deleted."""
@@ -224,19 +229,19 @@ class Keeper:
     async def _wait_for_beat(self, row_ms: int) -> None:
         """`row_ms`: the time of the next row. With 0, the last step has left work, which continues at once."""
         if row_ms:
-            await self.hands.pace.beat()
+            await self.io.pace.beat()
 
     async def end_ranges(self, ranges: Collection[RangeName]) -> None:
         """End ranges before their time, and free their changes. The watchers that need them expire (W3)."""
         if any(name in ranges for name in named_ranges(self.history, self.open_ranges, self._store.time_ms())):
-            await self.hands.write(end=ranges)
+            await self.io.write(end=ranges)
             self._passes.restart()
             self._changed.set()
 
     async def end_holds(self, reader: bytes) -> None:
         """End the holds of a reader that will not return, and free the changes that only they have kept."""
         if any(hold[0] == reader for hold in self.history.holds()):
-            await self.hands.write(end_reader=reader)
+            await self.io.write(end_reader=reader)
             self._passes.restart()
             self._changed.set()
 
@@ -251,11 +256,11 @@ class Keeper:
 
     async def _thin(self, current: Pass) -> None:
         thin = partial(self._passes.thin, current, self._store.time_ms())
-        step = await self.hands.in_background(max(current.key, self._oldest_key), CHANGES_END, thin)
+        step = await self.io.in_background(max(current.key, self._oldest_key), CHANGES_END, thin)
         if step.rows:
             self._release_waiters(parse_change_key(max(step.rows))[:2], step.ended)
             freed, first = (step.own_bytes, step.inherited_bytes), parse_change_key(min(step.rows))[0]
-            await self.hands.write(rewrite=step.rows, freed=freed, freed_from=first)
+            await self.io.write(rewrite=step.rows, freed=freed, freed_from=first)
         self._passes.advance(current, step)
 
     async def _trim(self, page: ScanPage) -> None:
@@ -282,7 +287,7 @@ class Keeper:
         if keys:
             self._release_waiters(parse_change_key(keys[-1])[:2], [ALL_KEYS])
         if own or inherited:
-            await self.hands.write(trim=keys, freed=(own, inherited))
+            await self.io.write(trim=keys, freed=(own, inherited))
         if keys and self._is_disk_full and (records := self.history.tablet.records) is not None:
             self._store.admission.tablets_with_deletes.add(records.number)  # only a compaction frees the space
         self._oldest_key, self._oldest_ms = oldest_key, oldest_ms
@@ -297,7 +302,7 @@ class Keeper:
     async def _retire(self) -> None:
         """End the recording, unless a write that is still queued adds a range."""
         reached = asyncio.Event()
-        self.hands.committer.barrier(reached.set, self.history.tablet.number)
+        self.io.committer.barrier(reached.set, self.history.tablet.number)
         await reached.wait()
         if self._adding is not None:
             await self._changed.wait()

@@ -17,7 +17,7 @@ from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.open_ranges import OpenRanges
@@ -75,10 +75,10 @@ class Keepers:
 
     def _keep(self, history: History) -> Keeper:
         self._recorder.recorded[history.tablet.number] = history
-        hands = Hands(self._store, self._committer, self._pace, history, self._disk)
+        io = HistoryIO(self._store, self._committer, self._pace, history, self._disk)
         holds, open_ranges = Holds(history), OpenRanges(history, self.knows_open_ranges)
-        shedding = Shedding(hands, self._knows_skip_rows)
-        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, holds, open_ranges, shedding, self._retire)
+        shedding = Shedding(io, self._knows_skip_rows)
+        keeper = self.by_tablet[history.tablet.number] = Keeper(io, holds, open_ranges, shedding, self._retire)
         keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:
             self._timer.cancel()

@@ -17,7 +17,7 @@ from shardkv_node.engine.writes.history_rows import (
     parse_change_key,
 )
 from shardkv_node.reads.long_calls import STEP_BYTES
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.open_ranges import OpenRanges
 
 SAMPLES = 8
@@ -33,21 +33,21 @@ def named_ranges(history: History, open_ranges: OpenRanges, now_ms: int) -> dict
     return ends
 
 
-async def list_ranges(hands: Hands, open_ranges: OpenRanges) -> ListedHistory:
+async def list_ranges(io: HistoryIO, open_ranges: OpenRanges) -> ListedHistory:
     """Each change counts for all ranges that have its key, with its share of its change row.
 
     An inherited change counts only in the shard that owns its key now.
     """
-    ends = named_ranges(hands.history, open_ranges, hands.store.time_ms())
+    ends = named_ranges(io.history, open_ranges, io.store.time_ms())
     entries = [(*name, until_ms) for name, until_ms in ends.items()]
-    total, read = hands.history.head().size, 0
+    total, read = io.history.head().size, 0
     sizes = [0.0] * len(entries)
-    async for page in _samples(hands, is_large=total > SAMPLES * STEP_BYTES):
+    async for page in _samples(io, is_large=total > SAMPLES * STEP_BYTES):
         weights: list[tuple[bytes, float]] = []
         for key, row in zip(page.keys, page.values, strict=True):
             changes = [(change[1], len(encode(change))) for change in decode_change_row(row).changes]
             scale = (len(key) + len(row)) / max(1, sum(size for _, size in changes))
-            weights += [(changed, scale * size) for changed, size in changes if hands.history.owns(changed)]
+            weights += [(changed, scale * size) for changed, size in changes if io.history.owns(changed)]
             read += len(key) + len(row)
         weights.sort()
         below = [0.0, *accumulate(weight for _, weight in weights)]
@@ -59,14 +59,14 @@ async def list_ranges(hands: Hands, open_ranges: OpenRanges) -> ListedHistory:
     )
 
 
-async def _samples(hands: Hands, *, is_large: bool) -> AsyncIterator[ScanPage]:
+async def _samples(io: HistoryIO, *, is_large: bool) -> AsyncIterator[ScanPage]:
     """Yield the first change rows; of a large history, some from all over its versions."""
     start = CHANGES
     for left in range(SAMPLES, 0, -1):
-        yield (page := await hands.page(start, CHANGES_END))
+        yield (page := await io.page(start, CHANGES_END))
         if page.frontier is None:
             return
-        start, head = page.frontier, hands.history.position()
+        start, head = page.frontier, io.history.position()
         if is_large and page.keys and head is not None:
             shard, version, _ = parse_change_key(page.keys[-1])
             skipped = (head[1] - version) // left if shard == head[0] else 0

@@ -66,7 +66,7 @@ class WatchService:
         period = self._context.ownership.period_at(ListHistory.decode(call.payload).route)
         keeper = self.keepers.by_tablet.get(period.tablet)
         try:
-            return ListedHistory([]) if keeper is None else await list_ranges(keeper.hands, keeper.open_ranges)
+            return ListedHistory([]) if keeper is None else await list_ranges(keeper.io, keeper.open_ranges)
         finally:
             period.require_open()
 

@@ -26,7 +26,7 @@ from shardkv_node.engine.writes.history_rows import (
     parse_change_key,
     skip_version,
 )
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 
 OWN_SHARE_MAX = 1 / 4
 """A shard stops shedding once more than this share of the rows so far has its own changes."""
@@ -51,8 +51,8 @@ class Shed:
 class Shedding:
     """One pass over the inherited rows of a shard in each period. `is_known`: whether all processes read skip rows."""
 
-    def __init__(self, hands: Hands, is_known: Callable[[], bool]) -> None:
-        self._hands, self._history, self._is_known = hands, hands.history, is_known
+    def __init__(self, io: HistoryIO, is_known: Callable[[], bool]) -> None:
+        self._io, self._history, self._is_known = io, io.history, is_known
         self._key: bytes | None = CHANGES
         self._read_bytes = self._own_bytes = self._freed_bytes = 0
         self._frees_files = False
@@ -74,13 +74,13 @@ class Shedding:
         """Shed the links of one page. Returns whether `free_files` is due. Requires: `is_due`."""
         history = self._history
         start, stop = max(self._key or CHANGES, oldest_key), change_key(history.shard, 0, 0)
-        step = await self._hands.in_background(start, stop, partial(shed, history)) if start < stop else Shed(None)
+        step = await self._io.in_background(start, stop, partial(shed, history)) if start < stop else Shed(None)
         read_bytes, own_bytes = self._read_bytes + step.read_bytes, self._own_bytes + step.own_bytes
         if own_bytes > OWN_SHARE_MAX * read_bytes:
             step = Shed(None)
         if step.freed_bytes > 0:
             freed = 0, step.freed_bytes
-            await self._hands.write(trim=step.deleted, rewrite=step.skip_rows, freed=freed, freed_from=step.chain)
+            await self._io.write(trim=step.deleted, rewrite=step.skip_rows, freed=freed, freed_from=step.chain)
             self._freed_bytes += step.freed_bytes
         self._key, self._read_bytes, self._own_bytes = step.following, read_bytes, own_bytes
         self._frees_files = self._key is None and self._freed_bytes > history.head().size
@@ -88,7 +88,7 @@ class Shedding:
 
     async def free_files(self) -> None:
         """Flush the deletes, and merge the tables: a move copies whole files."""
-        store, records = self._hands.store, self._history.tablet.records
+        store, records = self._io.store, self._history.tablet.records
         assert records is not None
         with_deletes = records.active
         while records.active is with_deletes and len(with_deletes):
@@ -102,7 +102,7 @@ class Shedding:
 
     def _flush(self) -> None:
         with suppress(ShardKVError):
-            self._hands.store.freezer.flush_soon()
+            self._io.store.freezer.flush_soon()
 
 
 def shed(history: History, page: ScanPage) -> Shed:

@@ -4,17 +4,17 @@ from types import SimpleNamespace
 
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 from tests.node.cold_disk import cold_node
 
 
 async def test_only_tables_with_expiring_rows_are_read(tmp_path):
     async with cold_node(tmp_path, {b"%04d" % number: b"1" for number in range(3000)}) as node:
         history = SimpleNamespace(tablet=node.store.tablets.find(node.tablet))
-        hands = Hands(node.store, None, None, history, DiskReads(node.store))
+        io = HistoryIO(node.store, None, None, history, DiskReads(node.store))
 
         async def found():
-            return [key async for keys in hands.expiring_keys(b"", None) for key in keys]
+            return [key async for keys in io.expiring_keys(b"", None) for key in keys]
 
         assert await found() == []
         assert not node.disk.cached

@@ -7,7 +7,7 @@ from shardkv import AsyncClient, Client
 from shardkv.topology.view import Topology
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.watch import keepers
-from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.service import WatchService
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.watchers import Watched
@@ -29,7 +29,7 @@ def _story(**shape):
 
         return call
 
-    Hands.write, WatchService.handle = counted(Hands.write), counted(WatchService.handle)
+    HistoryIO.write, WatchService.handle = counted(HistoryIO.write), counted(WatchService.handle)
     story = Story(Shape(**shape))
     story.check_watchers()
     story.clients.stop()

@@ -13,7 +13,7 @@ from shardkv.transport import open_requests
 from shardkv.wire.messages import SKIP_ROWS
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
-from shardkv_node.watch import expiries, hands, keepers
+from shardkv_node.watch import expiries, history_io, keepers
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.operations import attempt
@@ -367,7 +367,7 @@ def many_keys_expire_one_after_the_other():
     story, db = _story(nodes=1, replicas=1, shards=2)
     watched, keys = Watched(story), [b"session-%03d" % number for number in range(400)]
     ttls = rng.sample([1 + number / 50 for number in range(400)], k=400)
-    _noting(hands, "scan", pages.append), _noting(hands, "Upkeep", writes.append)
+    _noting(history_io, "scan", pages.append), _noting(history_io, "Upkeep", writes.append)
     db.batch_put(keys, [b"v"] * 400, ttl=ttls)
     started_at, ttl_of, late = scheduler.peek(), dict(zip(keys, ttls, strict=True)), {}
     while len(late) < 400 and (events := watched.read(2, limit=1)):
@@ -383,7 +383,7 @@ def sweeps_of_all_shards_share_one_budget():
     story, db = _story(nodes=1, replicas=1, shards=8)
     watched, steps = Watched(story), []
     _write_all(db, b"v", ttl=3600), watched.read(), watched.suspend()
-    _noting(hands, "scan", lambda page: (scheduler.block(0.1), steps.append(scheduler.peek())))
+    _noting(history_io, "scan", lambda page: (scheduler.block(0.1), steps.append(scheduler.peek())))
     _restart(story), run(20)
     expect(len(steps) >= 8 and steps[7] - steps[0] > 5, "The scans take too much of the node's time.")
     return story

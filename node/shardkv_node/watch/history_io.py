@@ -1,4 +1,4 @@
-"""`Hands`: how the upkeep of a shard's history scans, writes and tries again."""
+"""`HistoryIO`: how the upkeep of a shard's history scans, writes and tries again."""
 
 import asyncio
 import logging
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 RETRY_S = 0.2
 
 
-class Hands:
+class HistoryIO:
     """What the parts of one keeper share."""
 
     def __init__(self, store: Store, committer: Committer, pace: Pace, history: History, disk: DiskReads) -> None:
