@@ -5,7 +5,8 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
 
     service, call             accept a WATCH call, and run it
     reader, waiting, replies  read its pages; wait for a change; send the reply
-    keepers, keeper           the upkeep of all histories, and of one
+    history_manager, history_maintainer
+                              the upkeep of all histories, and of one
     expiries, thinning        turn timers into events; take unneeded changes out of old change rows
     shedding                  deletes the inherited change rows that belong to the other half of a split
     open_ranges               keeps the ranges of lasting watches recorded, without writes

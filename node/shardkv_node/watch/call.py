@@ -35,8 +35,8 @@ from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.reads.long_calls import STEP_BYTES, LongCalls, Stepped
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.watch.keeper import Keeper
-from shardkv_node.watch.keepers import Keepers
+from shardkv_node.watch.history_maintainer import HistoryMaintainer
+from shardkv_node.watch.history_manager import HistoryManager
 from shardkv_node.watch.reader import NotSorted
 from shardkv_node.watch.replies import Replies, ReplyDraft
 
@@ -52,20 +52,20 @@ class Surroundings:
 
     context: NodeContext
     steps: LongCalls
-    keepers: Keepers
+    histories: HistoryManager
     replies: Replies
 
 
 class _Place:
-    """A part of a call, and its shard. It is a `WaitingPart` while `keeper` is set."""
+    """A part of a call, and its shard. It is a `WaitingPart` while `maintainer` is set."""
 
-    __slots__ = ("call", "has_waited", "keeper", "keys", "part", "route", "shard", "since")
+    __slots__ = ("call", "has_waited", "keys", "maintainer", "part", "route", "shard", "since")
 
     def __init__(self, call: WatchCall, shard: int, route: int, part: WatchPart) -> None:
         self.call, self.shard, self.route, self.part = call, shard, route, part
         self.keys = call.keys
         self.since: Position | None = part.position
-        self.keeper: Keeper | None = None
+        self.maintainer: HistoryMaintainer | None = None
         self.has_waited = False
 
     def wake(self) -> None:
@@ -81,7 +81,7 @@ class _WatchRound:
     __slots__ = ("awaited", "fetched", "idle", "problems")
 
     def __init__(self) -> None:
-        self.idle: list[tuple[_Place, Keeper]] = []
+        self.idle: list[tuple[_Place, HistoryMaintainer]] = []
         self.awaited: list[asyncio.Future[None]] = []
         self.problems: list[ShardProblem] = []
         self.fetched: asyncio.Future[None] | None = None
@@ -140,8 +140,8 @@ class WatchCall:
     def _stop_waiting(self) -> None:
         self._is_running = True
         for place in self._places:
-            if place.keeper is not None:
-                tail, place.keeper, part = place.keeper.waiting.remove(place), None, place.part
+            if place.maintainer is not None:
+                tail, place.maintainer, part = place.maintainer.waiting.remove(place), None, place.part
                 if tail != part.position:
                     place.part = WatchPart(part.low, part.high, tail)
 
@@ -181,11 +181,11 @@ class WatchCall:
         place = pending.popleft()
         try:
             period = self._around.context.ownership.period_at(place.route)
-            keeper = self._keeper_of(place, period)
+            maintainer = self._maintainer_of(place, period)
             if place.part.position is None:
-                self._start(place, period, keeper, found)
+                self._start(place, period, maintainer, found)
             else:
-                pending += self._read(place, period, keeper, found, bytes_max)
+                pending += self._read(place, period, maintainer, found, bytes_max)
         except NotSorted:
             pending.appendleft(place)
             return False
@@ -204,68 +204,74 @@ class WatchCall:
             found.problems.append(problem_of(place.shard, place.part, error))
         return True
 
-    def _keeper_of(self, place: _Place, period: ServingPeriod) -> Keeper:
-        keepers, part = self._around.keepers, place.part
-        keeper = keepers.by_tablet.get(period.tablet)
-        if part.position is not None and (keeper is None or not keeper.history.ranges().covers(self.keys)):
+    def _maintainer_of(self, place: _Place, period: ServingPeriod) -> HistoryMaintainer:
+        histories, part = self._around.histories, place.part
+        maintainer = histories.by_tablet.get(period.tablet)
+        if part.position is not None and (maintainer is None or not maintainer.history.ranges().covers(self.keys)):
             raise cursor_expired("its keys are not recorded any more.")
-        keeper = keeper or keepers.start(period)
-        tokens = keeper.history.tokens
+        maintainer = maintainer or histories.start(period)
+        tokens = maintainer.history.tokens
         if not has_tokens_like(part, tokens[0]) or not contains(tokens, (part.low, part.high)):
             raise InvalidArgument(f"A part of the watch is outside of shard {place.shard}.")
-        return keeper
+        return maintainer
 
-    def _start(self, place: _Place, period: ServingPeriod, keeper: Keeper, found: _WatchRound) -> None:
+    def _start(self, place: _Place, period: ServingPeriod, maintainer: HistoryMaintainer, found: _WatchRound) -> None:
         """Give a part its first position, once its keys are recorded and have their timers (W12)."""
-        part, keys = place.part, keeper.reader.keys_of(self._request, place.part)
-        awaited = keeper.record(self._request, self._around.context.store.time_ms()) or (keys and keeper.index(keys))
+        part, keys = place.part, maintainer.reader.keys_of(self._request, place.part)
+        awaited = maintainer.record(self._request, self._around.context.store.time_ms()) or (
+            keys and maintainer.index(keys)
+        )
         if awaited:
-            self._await(awaited, place, keeper, found)
+            self._await(awaited, place, maintainer, found)
             return
         self._confirm(period)
         self._show(period)
-        self._pages.append(WatchPage(part, [WatchPart(part.low, part.high, keeper.history.position(), part.frontier)]))
+        self._pages.append(
+            WatchPage(part, [WatchPart(part.low, part.high, maintainer.history.position(), part.frontier)])
+        )
         self._places.remove(place)
 
-    def _await(self, future: asyncio.Future[None], place: _Place, keeper: Keeper, found: _WatchRound) -> None:
+    def _await(
+        self, future: asyncio.Future[None], place: _Place, maintainer: HistoryMaintainer, found: _WatchRound
+    ) -> None:
         found.awaited.append(future)
-        if keeper.io.problem is not None:
-            found.problems.append(problem_of(place.shard, place.part, keeper.io.problem))
+        if maintainer.io.problem is not None:
+            found.problems.append(problem_of(place.shard, place.part, maintainer.io.problem))
 
     def _read(
-        self, place: _Place, period: ServingPeriod, keeper: Keeper, found: _WatchRound, bytes_max: int
+        self, place: _Place, period: ServingPeriod, maintainer: HistoryMaintainer, found: _WatchRound, bytes_max: int
     ) -> list[_Place]:
         """Read the next changes or rows of a started part. Returns the places that have more to read."""
         around, request, part = self._around, self._request, place.part
-        head = keeper.history.position()
+        head = maintainer.history.position()
         # A waiting call outlives its `follow`, and must not bring back the hold that `unfollow` has ended since.
         may_be_orphan = request.reader and place.has_waited and head is not None
-        adding = None if may_be_orphan else keeper.record(request, around.context.store.time_ms())
+        adding = None if may_be_orphan else maintainer.record(request, around.context.store.time_ms())
         if head is None:
             assert adding is not None
-            self._await(adding, place, keeper, found)
+            self._await(adding, place, maintainer, found)
             return []
         self._show(period)
         if part.position != head or part.after is not None:
-            page, size = self._attempt(partial(keeper.reader.follow, request, part, head, bytes_max))
+            page, size = self._attempt(partial(maintainer.reader.follow, request, part, head, bytes_max))
         elif part.frontier is not None:
-            page, size = self._attempt(partial(keeper.reader.list_rows, request, part))
+            page, size = self._attempt(partial(maintainer.reader.list_rows, request, part))
             # After the read, since a row under a claim may reach its expiry between a check and a read.
-            if self._awaits_lock(period, keeper.reader.unlisted(request, part), found):
+            if self._awaits_lock(period, maintainer.reader.unlisted(request, part), found):
                 return []
             if around.context.committer.read_limits.get(period.tablet, inf) <= around.context.store.time_ms():  # P14
                 found.awaited.append(self._end_of_group(period))
                 return []
             self._confirm(period)
         elif request.confirm:
-            if self._awaits_lock(period, keeper.reader.keys_of(request, part), found):
+            if self._awaits_lock(period, maintainer.reader.keys_of(request, part), found):
                 return []
             self._confirm(period)
             self._pages.append(WatchPage(part, [part], at_head=True))
             self._places.remove(place)
             return []
         else:
-            found.idle.append((place, keeper))
+            found.idle.append((place, maintainer))
             return []
         self._draft.size += size
         return self._take(place, page)
@@ -314,10 +320,10 @@ class WatchCall:
                 self._timer.cancel()
             self._due_at = asyncio.get_running_loop().time() + wait_ms / 1000
             self._set_timer()
-        for place, keeper in found.idle:
+        for place, maintainer in found.idle:
             assert place.part.position is not None
-            keeper.waiting.add(place, place.part.position)
-            place.keeper = keeper
+            maintainer.waiting.add(place, place.part.position)
+            place.maintainer = maintainer
             place.has_waited = True
         for future in found.awaited:
             future.add_done_callback(self.wake)
@@ -334,12 +340,14 @@ class WatchCall:
         """Do what the client's next call would, every half of `keep`. Answer only if its cursor can advance (W35)."""
         now_ms = self._around.context.store.time_ms()
         with suppress(ShardKVError):  # the answer names the problem
-            keepers = [
-                each.keeper for each in self._places if each.keeper and each.keeper.history.position() == each.since
+            maintainers = [
+                each.maintainer
+                for each in self._places
+                if each.maintainer and each.maintainer.history.position() == each.since
             ]
-            if len(keepers) == len(self._places) and not self._request.reader:
-                for keeper in keepers:
-                    keeper.record(self._request, now_ms)
+            if len(maintainers) == len(self._places) and not self._request.reader:
+                for maintainer in maintainers:
+                    maintainer.record(self._request, now_ms)
                 self._set_timer()
                 return
         self.release()
@@ -347,7 +355,7 @@ class WatchCall:
     def _answer(self, found: _WatchRound) -> None:
         self._pages += [WatchPage(each.part, [each.part]) for each in self._places if each.part.position != each.since]
         draft = self._draft
-        now_ms, renews = self._around.context.store.time_ms(), self._around.keepers.knows_open_ranges()
+        now_ms, renews = self._around.context.store.time_ms(), self._around.histories.knows_open_ranges()
         draft.content = WatchAnswer(self._pages, [], found.problems, now_ms, renews=renews)
         draft.needs_sync = draft.needs_sync and bool(self._pages)
         self.end()

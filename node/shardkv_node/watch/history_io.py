@@ -28,7 +28,7 @@ RETRY_S = 0.2
 
 
 class HistoryIO:
-    """What the parts of one keeper share."""
+    """What the parts of one maintainer share."""
 
     def __init__(self, store: Store, committer: Committer, pace: Pace, history: History, disk: DiskReads) -> None:
         self.disk = disk

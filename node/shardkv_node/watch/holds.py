@@ -1,6 +1,6 @@
 """`Holds`: which change rows of a shard the readers that confirm, such as `backup follow`, still need (W30).
 
-Invariant: a reader needs all rows until it has confirmed a position to this keeper. So confirmations need not be
+Invariant: a reader needs all rows until it has confirmed a position to this maintainer. So confirmations need not be
 stored: to forget one only keeps more.
 """
 

@@ -2,8 +2,8 @@
 
 Such a range is stored as *open*, without an end. Calls renew it only in memory. Once they stop, one write closes it.
 
-Invariant: a range is recorded for twice its `keep` after its last use. A keeper that does not know that time, as after
-a failover, takes the time at which it first sees the range. So to forget a use only keeps more.
+Invariant: a range is recorded for twice its `keep` after its last use. A maintainer that does not know that time, as
+after a failover, takes the time at which it first sees the range. So to forget a use only keeps more.
 """
 
 from collections.abc import Callable, Iterable, Iterator

@@ -19,7 +19,7 @@ from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.call import Surroundings, WatchCall
-from shardkv_node.watch.keepers import Keepers
+from shardkv_node.watch.history_manager import HistoryManager
 from shardkv_node.watch.listing import list_ranges
 from shardkv_node.watch.replies import Replies
 
@@ -32,9 +32,9 @@ class WatchService:
     def __init__(self, context: NodeContext, steps: LongCalls, peers: Peers, history_bytes: int) -> None:
         store, committer = context.store, context.committer
         self._context, self._history_bytes = context, history_bytes
-        self.keepers = Keepers(context, peers, history_bytes)
+        self.histories = HistoryManager(context, peers, history_bytes)
         self._tasks = Tasks()
-        self._around = Surroundings(context, steps, self.keepers, Replies(store, committer))
+        self._around = Surroundings(context, steps, self.histories, Replies(store, committer))
         self._calls = WaitingCalls[WatchCall](context.limits)
         store.writer.history.is_locked = committer.claims.is_locked
 
@@ -64,9 +64,9 @@ class WatchService:
 
     async def _list(self, call: Call) -> ListedHistory:
         period = self._context.ownership.period_at(ListHistory.decode(call.payload).route)
-        keeper = self.keepers.by_tablet.get(period.tablet)
+        maintainer = self.histories.by_tablet.get(period.tablet)
         try:
-            return ListedHistory([]) if keeper is None else await list_ranges(keeper.io, keeper.open_ranges)
+            return ListedHistory([]) if maintainer is None else await list_ranges(maintainer.io, maintainer.open_ranges)
         finally:
             period.require_open()
 
@@ -75,24 +75,24 @@ class WatchService:
         ranges = {*request.ranges}
 
         async def end_in(route: int) -> None:
-            if keeper := self.keepers.by_tablet.get(self._context.ownership.period_at(route).tablet):
-                await keeper.end_ranges(ranges)
+            if maintainer := self.histories.by_tablet.get(self._context.ownership.period_at(route).tablet):
+                await maintainer.end_ranges(ranges)
 
         await asyncio.gather(*map(end_in, request.routes))
 
     async def _limit(self, call: Call) -> None:
-        self.keepers.on_limit(LimitHistory.decode(call.payload))
+        self.histories.on_limit(LimitHistory.decode(call.payload))
 
     async def _confirm(self, call: Call) -> bool | None:
         request = ConfirmHistory.decode(call.payload)
         for route, reader, position in request.confirmations:
             with suppress(ShardKVError):  # its next primary gets the next confirmation
-                if keeper := self.keepers.by_tablet.get(self._context.ownership.period_at(route).tablet):
-                    keeper.confirm(reader, position)
+                if maintainer := self.histories.by_tablet.get(self._context.ownership.period_at(route).tablet):
+                    maintainer.confirm(reader, position)
 
         async def end_in(route: int, reader: bytes) -> None:
-            if keeper := self.keepers.by_tablet.get(self._context.ownership.period_at(route).tablet):
-                await keeper.end_holds(reader)
+            if maintainer := self.histories.by_tablet.get(self._context.ownership.period_at(route).tablet):
+                await maintainer.end_holds(reader)
 
         if not request.ended:
             return None
@@ -101,7 +101,7 @@ class WatchService:
 
     def close(self) -> None:
         self._tasks.cancel()
-        self.keepers.close()
+        self.histories.close()
 
     def on_gone(self, connection: ServerConnection) -> None:
         for call in self._calls.remove_all(connection):
@@ -110,8 +110,8 @@ class WatchService:
     def status(self) -> dict[str, Any]:
         return {
             "watches": len(self._calls),
-            "history_bytes": sum(size.counted for size in self.keepers.sizes.by_shard().values()),
+            "history_bytes": sum(size.counted for size in self.histories.sizes.by_shard().values()),
             "shedding_history": [
-                each.history.shard for each in self.keepers.by_tablet.values() if each.shedding.is_running
+                each.history.shard for each in self.histories.by_tablet.values() if each.shedding.is_running
             ],
         }

@@ -5,7 +5,7 @@ from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.parts import Parts
-from shardkv_node.watch import keepers
+from shardkv_node.watch import history_manager
 from shardkv_node.writes.claims.queue import ClaimQueue
 from shardkv_node.writes.claims.table import ClaimTable
 from shardkv_node.writes.committer import Committer
@@ -34,7 +34,7 @@ _BUGS = {
     "parts": (_RESTORED, "a lock in shard", (Parts.restore, "{*stored.changes.keys}", "set()")),
     "records": (_RESTORED, "shard", (Home._start_finishing, "calls = ", "self._forget(state, slot); calls = ")),
     "history": (RESTARTS, "the history has another put", (history._changes_by_tablet, "rows.values,", "rows.keys,")),
-    "recording": (RESTARTS, "shard", (keepers._may_have_rows, "return bool(", "return False and (")),
+    "recording": (RESTARTS, "shard", (history_manager._may_have_rows, "return bool(", "return False and (")),
 }
 INVARIANT_REMOVALS = {
     f"invariant/{name}": (scenario, f"{FINDING}: {finding}", edit) for name, (scenario, finding, edit) in _BUGS.items()

@@ -14,11 +14,11 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
 from shardkv_node.transactions.shards import Shards
-from shardkv_node.watch import copies, keepers, reader
+from shardkv_node.watch import copies, history_manager, reader
 from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
+from shardkv_node.watch.history_maintainer import HistoryMaintainer
 from shardkv_node.watch.holds import Holds
-from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import HistoryReader
@@ -57,7 +57,7 @@ def _returns(function, value):
 WATCH_REMOVALS = {
     "W1/same-batch": (RESTARTS, GAP, (Recorder.record, "upkeeps:", _LATE)),
     "W1/last-wins": (RESTARTS, "no node has made", _returns(history._in_order, "sorted(changes)")),
-    "W2/load-ranges": (RESTARTS, EXPIRED, _returns(keepers._may_have_rows, False)),
+    "W2/load-ranges": (RESTARTS, EXPIRED, _returns(history_manager._may_have_rows, False)),
     "W3/link-on-add": (
         "start_of_a_recording_is_lost",
         GAP,
@@ -137,22 +137,22 @@ WATCH_REMOVALS = {
         "did not expire",
         (_Update._review, "{change[1] for change in self._changes}", "set()"),
     ),
-    "W12/index-first": (EXPIRY, "wrong or missing", _returns(Keeper.index, None)),
+    "W12/index-first": (EXPIRY, "wrong or missing", _returns(HistoryMaintainer.index, None)),
     "W14": (
         "idle_watchers_outnumber_the_limits_on_requests",
         "stop other requests",
         _returns(ServerConnection.let_wait, None),
     ),
-    "W15": ("history_outgrows_its_limit", EXPIRED, _returns(Keeper._release_waiters, None)),
+    "W15": ("history_outgrows_its_limit", EXPIRED, _returns(HistoryMaintainer._release_waiters, None)),
     "W16": ("watch_takes_no_connection_of_its_client", "has taken", (Watch._connect, "uncounted(", "acquire(")),
     "W32": ("redis_clients_count_a_watched_key", "has missed", _returns(Shards.require_unwatched, None)),
     "W33": ("redis_pipelines_repeat_a_watched_key", "has missed", (runs._run_of_sets, "= WANT_EACH_VALUE", "= 0")),
-    "W17/listings": (LOCKED, "was listed", (WatchCall._read, "keeper.reader.unlisted(request, part)", "None")),
+    "W17/listings": (LOCKED, "was listed", (WatchCall._read, "maintainer.reader.unlisted(request, part)", "None")),
     "W17/reviews": (LOCKED, "has expired", (_Update._review, "is_locked(history.tablet.number, key)", "False")),
     "W18/wait": (
         "watch_catches_up_right_after_commits",
         "lacks an acknowledged write",
-        (WatchCall._read, "keeper.reader.keys_of(request, part)", "None"),
+        (WatchCall._read, "maintainer.reader.keys_of(request, part)", "None"),
     ),
     "W18/hold": (
         "watch_catches_up_while_locks_follow_each_other",
@@ -201,7 +201,7 @@ WATCH_REMOVALS = {
     "W26/thin": (OWN_KEEP, "outlive their keep", _returns(Passes.next, "inf, None")),
     "W26/mark": (OWN_KEEP, NOT_EXPIRED, (Passes.thin, "[*link.ended, *gaps]", "link.ended")),
     "W26/free": ("operator_frees_one_range", "is not freed", _returns(Passes._can_free, False)),
-    "W27": (FOLLOWER, "too much history", _returns(keepers.Keepers.on_limit, None)),
+    "W27": (FOLLOWER, "too much history", _returns(history_manager.HistoryManager.on_limit, None)),
     "W28": (
         "shard_returns_while_a_program_waits_for_an_event",
         "returns nothing",
@@ -213,7 +213,7 @@ WATCH_REMOVALS = {
         (history_rows.RecordedRanges.keeping, " and self._has_too_many_keeps", ""),
     ),
     "W34/open": (IDLE, NOT_FREE, (OpenRanges.next_end_ms, "if is_extension", "if False")),
-    "W34/close": (OPEN, UNWATCHED, (Keeper._keep_up, "close=closed", "close=()")),
+    "W34/close": (OPEN, UNWATCHED, (HistoryMaintainer._keep_up, "close=closed", "close=()")),
     "W34/narrow": (OPEN, UNWATCHED, (history_rows.RecordedRanges.keeping, "(may_share_open or", "(True or")),
     "W34/older": (
         "ranges_stay_closed_beside_an_older_process",
@@ -221,7 +221,7 @@ WATCH_REMOVALS = {
         (OpenRanges.next_end_ms, " and self._are_known()", ""),
     ),
     "W35/calls": (IDLE, NOT_FREE, (WatchPlan._wait_ms, "if group.renews", "if False")),
-    "W35/renew": (OPEN, EXPIRED, (WatchCall._renew, "keeper.record(self._request, now_ms)", "pass")),
+    "W35/renew": (OPEN, EXPIRED, (WatchCall._renew, "maintainer.record(self._request, now_ms)", "pass")),
     "W36/node": (ONCE, TOO_MUCH, (copies.counted_once, "size * largest[chain] // totals[chain]", "size")),
     "W36/merge": (
         ONCE,
@@ -238,14 +238,14 @@ WATCH_REMOVALS = {
     "W37/older": (
         "halves_shed_nothing_beside_an_older_process",
         "An older primary",
-        _returns(keepers.Keepers._knows_skip_rows, True),
+        _returns(history_manager.HistoryManager._knows_skip_rows, True),
     ),
     "W37/tail": (TAIL, "has moved the history", _returns(balancer._shedding_shards, "set()")),
     "W37/files": (TAIL, "has moved the history", (Shedding.free_files, "store.request_compaction(", "bool(")),
     "W30/trim": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         STARTED_OVER,
-        (Keeper._keep_ms, "self._holds.keep_ms(key)", "0"),
+        (HistoryMaintainer._keep_ms, "self._holds.keep_ms(key)", "0"),
     ),
     "W30/thin": (SECOND, STARTED_OVER, (Passes._keep_ms, "self._holds.keep_ms(key)", "0")),
     "W30/each": (

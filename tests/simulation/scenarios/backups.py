@@ -11,7 +11,7 @@ from shardkv.backup.create import CUTS_WITHOUT_PROGRESS_MAX
 from shardkv.backup.following import confirming
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv_node.runtime.pacing import Pacing
-from shardkv_node.watch import keepers
+from shardkv_node.watch import history_manager
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.operations import LOCATION, attempt
 from tests.simulation.world import scheduler
@@ -174,7 +174,7 @@ def _expect_no_history_stays(story, db, location):
 
 
 def follow_starts_over_in_a_location_that_was_moved():
-    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
     story, db = _filled()
     _follow(story, 1.5, SPARE / "here")
     moved = (SPARE / "here").rename(SPARE / "there")
@@ -187,7 +187,7 @@ def follow_starts_over_in_a_location_that_was_moved():
 
 
 def one_of_two_locations_is_given_up():
-    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
     story, db = _filled()
     old, new = SPARE / "old", SPARE / "new"
     _follow(story, 1.5, old)
@@ -199,7 +199,7 @@ def one_of_two_locations_is_given_up():
 
 
 def original_of_a_copied_location_is_given_up():
-    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
     story, db = _filled()
     old, new, mirror = SPARE / "old", SPARE / "new", SPARE / "mirror"
     _follow(story, 1.5, old)
@@ -217,7 +217,7 @@ def original_of_a_copied_location_is_given_up():
 
 def follow_continues_a_series_whose_reader_has_no_tag():
     """As release 0.6.0 has stored it."""
-    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
     story, db = _filled()
     old, new = SPARE / "old", SPARE / "new"
     with patch.object(confirming, "TAG_BYTES", 0):

@@ -6,7 +6,7 @@ from collections import Counter
 from shardkv import AsyncClient, Client
 from shardkv.topology.view import Topology
 from shardkv_node.engine.writes import history_rows
-from shardkv_node.watch import keepers
+from shardkv_node.watch import history_manager
 from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.service import WatchService
 from tests.simulation.story import FOREVER_S, Story, expect
@@ -20,7 +20,7 @@ READERS = 12
 
 def _story(**shape):
     """Return a story without other programs, a client, and the counts of the nodes' upkeep writes and WATCH calls."""
-    keepers.FIRST_MINUTE_MS, counts = 0, Counter()
+    history_manager.FIRST_MINUTE_MS, counts = 0, Counter()
 
     def counted(method):
         def call(*args, **options):
@@ -102,8 +102,8 @@ def ranges_stay_closed_beside_an_older_process():
     story, db, _ = _story(nodes=1, replicas=1, shards=1)
     watched = Watched(story, keep=10)
     watched.read(30)
-    (keeper,) = story.cluster.machines["node-1"].process._watches.keepers.by_tablet.values()
-    is_open = any(entry[3] == history_rows.OPEN for entry in keeper.history.ranges().entries)
+    (maintainer,) = story.cluster.machines["node-1"].process._watches.histories.by_tablet.values()
+    is_open = any(entry[3] == history_rows.OPEN for entry in maintainer.history.ranges().entries)
     expect(not is_open, "An older primary would never end this range.")
     db.put("a", "event")
     expect(watched.read() == [("put", b"a")], "A watcher got a gap.")

@@ -13,7 +13,7 @@ from shardkv_node.replication import log_holds, retention
 from shardkv_node.replication.core import shipping
 from shardkv_node.replication.log.segments import SEGMENT_BYTES
 from shardkv_node.runtime.pacing import Pacing
-from shardkv_node.watch import keepers
+from shardkv_node.watch import history_manager
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.following import FOLLOWED
 from tests.simulation.workloads.watchers import Watched
@@ -29,7 +29,7 @@ DAY_S = 86_400
 
 
 def _story(**shape):
-    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
     if "segment_bytes" in shape:
         # A new segment repeats the batches that a follower has deferred. So those must shrink with the segments.
         shipping.JOINED_BYTES_MAX = shipping.JOINED_BYTES_MAX * shape["segment_bytes"] // SEGMENT_BYTES

@@ -13,7 +13,7 @@ from shardkv.transport import open_requests
 from shardkv.wire.messages import SKIP_ROWS
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
-from shardkv_node.watch import expiries, history_io, keepers
+from shardkv_node.watch import expiries, history_io, history_manager
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.operations import attempt
@@ -30,7 +30,7 @@ ONE_NODE = {"nodes": 1, "replicas": 1, "shards": 1}
 def _story(*, history_bytes=1 << 30, **shape):
     """Return a story without other programs and without a first minute, and a client."""
     cluster.NodeSection = partial(NodeSection, history_bytes=history_bytes)
-    keepers.FIRST_MINUTE_MS = 0
+    history_manager.FIRST_MINUTE_MS = 0
     story = Story(Shape(**shape))
     story.check_watchers()
     story.clients.stop()
@@ -271,7 +271,7 @@ def watch_is_kept_for_its_time_and_through_an_outage():
     for _ in range(3):
         db.put("a", "v"), run(9), watched.read(0.5), watched.suspend()
     _expect_expired(behind)
-    keepers.FIRST_MINUTE_MS = 60_000
+    history_manager.FIRST_MINUTE_MS = 60_000
     db.put("a", "v"), story.faults.kill("node-1", 30), run(45)
     expect(watched.read(), "A cursor expired in the first minute of a node.")
     return story
@@ -320,8 +320,8 @@ def _shed_upper_half(**shape):
 
 def nearly_empty_half_sheds_the_history_and_is_merged_again():
     story, db, behind, inside = _shed_upper_half()
-    keepers = story.cluster.machines["node-1"].process._watches.keepers.by_tablet.values()
-    expect(min(keeper.size for keeper in keepers) < 2000, "A nearly empty half keeps the history.")
+    maintainers = story.cluster.machines["node-1"].process._watches.histories.by_tablet.values()
+    expect(min(maintainer.size for maintainer in maintainers) < 2000, "A nearly empty half keeps the history.")
     expect(len(inside.read()) == 18, "A watcher got a gap.")
     _merge(story), db.put("z", "w")
     expect(len(behind.read()) == 22, "A watcher got a gap.")
@@ -341,8 +341,8 @@ def trimmed_half_is_merged_with_one_that_has_shed():
 def halves_shed_nothing_beside_an_older_process():
     Topology.lacking = lambda self, feature: ["node-2"] if feature == SKIP_ROWS else []
     story, *_ = _shed_upper_half()
-    keepers = story.cluster.machines["node-1"].process._watches.keepers.by_tablet.values()
-    expect(min(keeper.size for keeper in keepers) > 20_000, "An older primary would expire these cursors.")
+    maintainers = story.cluster.machines["node-1"].process._watches.histories.by_tablet.values()
+    expect(min(maintainer.size for maintainer in maintainers) > 20_000, "An older primary would expire these cursors.")
     return story
 
 
@@ -454,7 +454,7 @@ def watch_starts_inside_a_wider_range_and_outlives_it():
 def follower_of_two_primaries_has_too_much_history():
     story, db = _story(nodes=5, replicas=3, shards=5, history_bytes=60_000)
     for name in story.cluster.nodes[1:]:  # so only the first node sees a need to trim
-        story.cluster.machines[name].process._watches.keepers._bytes_max = 1 << 30
+        story.cluster.machines[name].process._watches.histories._bytes_max = 1 << 30
     Watched(story, may_expire=True).suspend()
     for _ in range(20):
         _write_all(db, bytes(1000))

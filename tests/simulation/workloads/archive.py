@@ -18,7 +18,7 @@ from shardkv.backup.location.key_file import create_key_file, with_key
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
-from shardkv_node.watch import keepers
+from shardkv_node.watch import history_manager
 from tests.simulation.checks.history import LOSSES
 from tests.simulation.workloads.ledger import TIMEOUT_S, since
 from tests.simulation.workloads.rows import PRECISION_S, Rows, require
@@ -48,7 +48,7 @@ class Archive(OperatingSolo):
 
     def __init__(self, story, *, is_encrypted, has_failing_uploads, has_ttls):
         super().__init__(story)
-        keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0  # so that only holds keep the history
+        history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0  # so that only holds keep the history
         self._location = Location(PATH)
         self._ttls_s = TTLS_S if has_ttls else [None]
         self._failure_chance = 0.06 * has_failing_uploads

@@ -22,7 +22,7 @@ from shardkv.wire import watch as wire
 from shardkv.wire.spans import next_prefix
 from shardkv_node.engine.group_writer import GroupWriter
 from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
-from shardkv_node.watch import expiries, keepers, reader
+from shardkv_node.watch import expiries, history_manager, reader
 from tests.simulation.checks.recovered_rows import raw_version
 from tests.simulation.workloads.clients import COUNTERS, LOCKS, OTHER, REFUSALS, REGISTERS
 from tests.simulation.world import scheduler
@@ -150,11 +150,11 @@ class Watchers:
 
     def start(self):
         if rng.random() < 0.4:  # ranges end and rows are trimmed within the few seconds of a schedule
-            wire.KEEP_MS_MIN = keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+            wire.KEEP_MS_MIN = history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
             self._keeps = [1, 1, WEEK_S]
         if rng.random() < 0.25:
-            self.history_is_small, share = True, keepers.fair_share
-            keepers.fair_share = lambda sizes, _: share(sizes, 3000)
+            self.history_is_small, share = True, history_manager.fair_share
+            history_manager.fair_share = lambda sizes, _: share(sizes, 3000)
         if rng.random() < 0.2:  # a listing takes several answers
             client.ANSWER_BYTES, reader.STEP_ROWS = 1, 5
         expiries.NEAR_MIN = rng.choice([1, expiries.NEAR_MIN])

@@ -1,4 +1,4 @@
-"""`Keepers`: a keeper for each served shard with a history, and the limit on all histories of a node (W2, W27).
+"""`HistoryManager`: a maintainer for each served history, and the limit on all histories of a node (W2, W27).
 
 Invariant: a shard with recorded ranges is in `Recorder.recorded` from before it is served until its last write was
 sequenced. The writes of a node without any history pay nothing.
@@ -18,8 +18,8 @@ from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.history_io import HistoryIO
+from shardkv_node.watch.history_maintainer import HistoryMaintainer
 from shardkv_node.watch.holds import Holds
-from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.shedding import Shedding
@@ -32,11 +32,11 @@ RETURN_MS = 5_000
 """Time for watchers to return after the start of the node, and after an outage of a shard or a pause of the node."""
 
 
-class Keepers:
-    """The keepers of one node. `bytes_max`: for the histories of all shards that it serves or follows."""
+class HistoryManager:
+    """The maintainers of one node. `bytes_max` limits the histories of all shards that it serves or follows."""
 
     def __init__(self, context: NodeContext, peers: Peers, bytes_max: int) -> None:
-        self.by_tablet: dict[int, Keeper] = {}
+        self.by_tablet: dict[int, HistoryMaintainer] = {}
         store, ownership = context.store, context.ownership
         self._store, self._committer, self._views = store, context.committer, context.views
         self._peers, self._name, self._bytes_max = peers, context.me().name, bytes_max
@@ -61,8 +61,8 @@ class Keepers:
         while self.by_tablet:
             self.by_tablet.popitem()[1].stop()
 
-    def start(self, period: ServingPeriod) -> Keeper:
-        """Record a served shard that has no keeper. Raises ShardUnavailable if it does not exist any more."""
+    def start(self, period: ServingPeriod) -> HistoryMaintainer:
+        """Record a served shard that has no maintainer. Raises ShardUnavailable if it does not exist any more."""
         history = self._history_of(period)
         if history is None:
             raise ShardUnavailable(f"Shard {period.shard} was split, merged or dropped.")
@@ -73,17 +73,19 @@ class Keepers:
         tablet = self._store.catalog.tablets.get(period.tablet)
         return None if shard is None or tablet is None else History(shard.id, (shard.start, shard.stop), tablet)
 
-    def _keep(self, history: History) -> Keeper:
+    def _keep(self, history: History) -> HistoryMaintainer:
         self._recorder.recorded[history.tablet.number] = history
         io = HistoryIO(self._store, self._committer, self._pace, history, self._disk)
         holds, open_ranges = Holds(history), OpenRanges(history, self.knows_open_ranges)
         shedding = Shedding(io, self._knows_skip_rows)
-        keeper = self.by_tablet[history.tablet.number] = Keeper(io, holds, open_ranges, shedding, self._retire)
-        keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
+        maintainer = self.by_tablet[history.tablet.number] = HistoryMaintainer(
+            io, holds, open_ranges, shedding, self._retire
+        )
+        maintainer.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:
             self._timer.cancel()
             self._timer = self._check_later(CHECK_INTERVAL_S)
-        return keeper
+        return maintainer
 
     def knows_open_ranges(self) -> bool:
         topology = self._views.newest
@@ -101,13 +103,13 @@ class Keepers:
             self._keep(history)
 
     def _on_end(self, period: ServingPeriod) -> None:
-        if keeper := self.by_tablet.pop(period.tablet, None):
-            keeper.stop()
+        if maintainer := self.by_tablet.pop(period.tablet, None):
+            maintainer.stop()
             self._tick.defer(partial(self._committer.barrier, partial(self._forget, period.tablet), period.tablet))
 
-    def _retire(self, keeper: Keeper) -> None:
-        self.by_tablet.pop(keeper.history.tablet.number).stop()
-        self._forget(keeper.history.tablet.number)
+    def _retire(self, maintainer: HistoryMaintainer) -> None:
+        self.by_tablet.pop(maintainer.history.tablet.number).stop()
+        self._forget(maintainer.history.tablet.number)
 
     def _forget(self, tablet: int) -> None:
         if tablet not in self.by_tablet:
@@ -115,10 +117,10 @@ class Keepers:
 
     def _on_applied(self, news: dict[int, HistoryNews]) -> None:
         for tablet, of_tablet in news.items():
-            if keeper := self.by_tablet.get(tablet):
-                keeper.on_applied(of_tablet)
-                if keeper.waiting:
-                    self._tick.defer(keeper.waiting.follow)
+            if maintainer := self.by_tablet.get(tablet):
+                maintainer.on_applied(of_tablet)
+                if maintainer.waiting:
+                    self._tick.defer(maintainer.waiting.follow)
 
     def on_limit(self, request: LimitHistory) -> None:
         """Take note of what a follower asks for. It asks again for as long as it has too much."""
@@ -139,12 +141,12 @@ class Keepers:
             for (primary, limit), shards in too_large_elsewhere(sizes, share, self._views.newest, self._name).items():
                 self._peers.call(primary, Op.LIMIT_HISTORY, LimitHistory(shards, limit))
         is_disk_full = bool(self.by_tablet) and isinstance(self._store.admission.refusal(), DiskFull)
-        for tablet, keeper in self.by_tablet.items():
+        for tablet, maintainer in self.by_tablet.items():
             if was_paused:
-                keeper.ageless_until_ms = max(keeper.ageless_until_ms, self._store.time_ms() + RETURN_MS)
-            size = sizes.get(keeper.history.shard)
-            bytes_max = min(share if size is None else size.limit(share), asked.get(keeper.history.shard, inf))
-            keeper.limit(bytes_max, is_disk_full=is_disk_full or tablet in self._committer.restricted)
+                maintainer.ageless_until_ms = max(maintainer.ageless_until_ms, self._store.time_ms() + RETURN_MS)
+            size = sizes.get(maintainer.history.shard)
+            bytes_max = min(share if size is None else size.limit(share), asked.get(maintainer.history.shard, inf))
+            maintainer.limit(bytes_max, is_disk_full=is_disk_full or tablet in self._committer.restricted)
 
 
 def _may_have_rows(history: History) -> bool:

@@ -1,8 +1,8 @@
 """The upkeep of one shard's history, for as long as this node serves the shard.
 
-The keeper adds, extends and ends ranges, reviews timers, and sheds, thins and trims change rows. It does all of it by
-`Upkeep` writes, which are replicated like any other, and decided only when they are sequenced. So a keeper that is
-late, or whose write fails, does no harm.
+The maintainer adds, extends and ends ranges, reviews timers, and sheds, thins and trims change rows. It does all of it
+by `Upkeep` writes, which are replicated like any other, and decided only when they are sequenced. So a maintainer that
+is late, or whose write fails, does no harm.
 """
 
 import asyncio
@@ -34,8 +34,8 @@ TRIM_EVERY_MS = 1000
 INDEXED_MAX = 1024
 
 
-class Keeper:
-    """The keeper of one shard. `on_idle`: called once nothing is left to record or to keep."""
+class HistoryMaintainer:
+    """The maintainer of one shard. `on_idle`: called once nothing is left to record or to keep."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class Keeper:
         holds: Holds,
         open_ranges: OpenRanges,
         shedding: Shedding,
-        on_idle: Callable[[Keeper], None],
+        on_idle: Callable[[HistoryMaintainer], None],
     ) -> None:
         self.io, self.history = io, io.history
         self.reader = HistoryReader(io.store, io.history)
