@@ -47,7 +47,7 @@ BURST_INTERVAL_S = 2
 
 
 @dataclass(slots=True)
-class Surroundings:
+class WatchContext:
     """What all calls of a node share."""
 
     context: NodeContext
@@ -98,12 +98,12 @@ class WatchCall:
 
     def __init__(
         self,
-        around: Surroundings,
+        shared: WatchContext,
         opened: OpenRequest,
         request: WatchRequest,
         send: Callable[[WatchAnswer | ShardKVError], None],
     ) -> None:
-        self._around, self._opened, self._request = around, opened, request
+        self._shared, self._opened, self._request = shared, opened, request
         self.keys = request.start, request.stop
         pairs = zip(request.shards or (), request.parts, strict=True)
         places = [_Place(self, shard[0], route_of(*shard), part) for shard, part in pairs]
@@ -111,7 +111,7 @@ class WatchCall:
         """A watch reads nothing before all of it has started."""
         self._pages: list[WatchPage] = []
         self._draft = ReplyDraft(send, WatchAnswer(self._pages))
-        self._lock_wait = around.context.committer.claims.new_wait()
+        self._lock_wait = shared.context.committer.claims.new_wait()
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
         self._is_running = False
@@ -124,7 +124,7 @@ class WatchCall:
         """Read again."""
         if not self._is_running:
             self._stop_waiting()
-            self._around.steps.start(self._opened, self._run())
+            self._shared.steps.start(self._opened, self._run())
 
     def release(self) -> None:
         """Read again, and then answer in any case."""
@@ -146,7 +146,7 @@ class WatchCall:
                     place.part = WatchPart(part.low, part.high, tail)
 
     def _run(self) -> Stepped:
-        replies, bytes_max = self._around.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
+        replies, bytes_max = self._shared.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
         self._draft.size = self._draft.size if self._pages else 0
         try:
             while self._pages or replies.has_room(self._opened.connection):
@@ -180,7 +180,7 @@ class WatchCall:
         """Read one page for the first pending part. Returns False if that needs another step."""
         place = pending.popleft()
         try:
-            period = self._around.context.ownership.period_at(place.route)
+            period = self._shared.context.ownership.period_at(place.route)
             maintainer = self._maintainer_of(place, period)
             if place.part.position is None:
                 self._start(place, period, maintainer, found)
@@ -191,7 +191,7 @@ class WatchCall:
             return False
         except NotInMemory as miss:
             self._misses += 1
-            found.fetched = self._around.context.disk.fetch(miss.pieces)
+            found.fetched = self._shared.context.disk.fetch(miss.pieces)
             pending.appendleft(place)
             return False
         except CursorExpired:
@@ -200,12 +200,12 @@ class WatchCall:
         except InvalidArgument:
             raise
         except ShardKVError as error:
-            self._around.context.store.scrub.report(error)
+            self._shared.context.store.scrub.report(error)
             found.problems.append(problem_of(place.shard, place.part, error))
         return True
 
     def _maintainer_of(self, place: _Place, period: ServingPeriod) -> HistoryMaintainer:
-        histories, part = self._around.histories, place.part
+        histories, part = self._shared.histories, place.part
         maintainer = histories.by_tablet.get(period.tablet)
         if part.position is not None and (maintainer is None or not maintainer.history.ranges().covers(self.keys)):
             raise cursor_expired("its keys are not recorded any more.")
@@ -218,7 +218,7 @@ class WatchCall:
     def _start(self, place: _Place, period: ServingPeriod, maintainer: HistoryMaintainer, found: _WatchRound) -> None:
         """Give a part its first position, once its keys are recorded and have their timers (W12)."""
         part, keys = place.part, maintainer.reader.keys_of(self._request, place.part)
-        awaited = maintainer.record(self._request, self._around.context.store.time_ms()) or (
+        awaited = maintainer.record(self._request, self._shared.context.store.time_ms()) or (
             keys and maintainer.index(keys)
         )
         if awaited:
@@ -242,11 +242,11 @@ class WatchCall:
         self, place: _Place, period: ServingPeriod, maintainer: HistoryMaintainer, found: _WatchRound, bytes_max: int
     ) -> list[_Place]:
         """Read the next changes or rows of a started part. Returns the places that have more to read."""
-        around, request, part = self._around, self._request, place.part
+        shared, request, part = self._shared, self._request, place.part
         head = maintainer.history.position()
         # A waiting call outlives its `follow`, and must not bring back the hold that `unfollow` has ended since.
         may_be_orphan = request.reader and place.has_waited and head is not None
-        adding = None if may_be_orphan else maintainer.record(request, around.context.store.time_ms())
+        adding = None if may_be_orphan else maintainer.record(request, shared.context.store.time_ms())
         if head is None:
             assert adding is not None
             self._await(adding, place, maintainer, found)
@@ -259,7 +259,7 @@ class WatchCall:
             # After the read, since a row under a claim may reach its expiry between a check and a read.
             if self._awaits_lock(period, maintainer.reader.unlisted(request, part), found):
                 return []
-            if around.context.committer.read_limits.get(period.tablet, inf) <= around.context.store.time_ms():  # P14
+            if shared.context.committer.read_limits.get(period.tablet, inf) <= shared.context.store.time_ms():  # P14
                 found.awaited.append(self._end_of_group(period))
                 return []
             self._confirm(period)
@@ -278,7 +278,7 @@ class WatchCall:
 
     def _attempt(self, read: Callable[[], tuple[WatchPage, int]]) -> tuple[WatchPage, int]:
         """Read a page. Raises NotInMemory instead of waiting for the disk, unless that has happened too often."""
-        return self._around.context.disk.attempt(read) if self._misses < ATTEMPTS_MAX * len(self._places) else read()
+        return self._shared.context.disk.attempt(read) if self._misses < ATTEMPTS_MAX * len(self._places) else read()
 
     def _awaits_lock(self, period: ServingPeriod, keys: Span | None, found: _WatchRound) -> bool:
         """Return whether these keys are locked: an acknowledged commit may have yet to apply its part (T5)."""
@@ -289,7 +289,7 @@ class WatchCall:
 
     def _end_of_group(self, period: ServingPeriod) -> asyncio.Future[None]:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._around.context.committer.after_group(partial(ended.set_result, None), period.tablet)
+        self._shared.context.committer.after_group(partial(ended.set_result, None), period.tablet)
         return ended
 
     def _take(self, place: _Place, page: WatchPage) -> list[_Place]:
@@ -304,12 +304,12 @@ class WatchCall:
         return [place, *more]
 
     def _confirm(self, period: ServingPeriod) -> None:
-        if period.tablet in self._around.context.committer.replicated and period not in self._draft.unconfirmed:
+        if period.tablet in self._shared.context.committer.replicated and period not in self._draft.unconfirmed:
             self._draft.unconfirmed.append(period)
 
     def _show(self, period: ServingPeriod) -> None:
         """Note that the reply may show applied rows of a shard. The replication log has synced those of its shards."""
-        context = self._around.context
+        context = self._shared.context
         if context.store.options.durability != "always" and period.tablet not in context.committer.replicated:
             self._draft.needs_sync = True
 
@@ -338,7 +338,7 @@ class WatchCall:
 
     def _renew(self) -> None:
         """Do what the client's next call would, every half of `keep`. Answer only if its cursor can advance (W35)."""
-        now_ms = self._around.context.store.time_ms()
+        now_ms = self._shared.context.store.time_ms()
         with suppress(ShardKVError):  # the answer names the problem
             maintainers = [
                 each.maintainer
@@ -355,8 +355,8 @@ class WatchCall:
     def _answer(self, found: _WatchRound) -> None:
         self._pages += [WatchPage(each.part, [each.part]) for each in self._places if each.part.position != each.since]
         draft = self._draft
-        now_ms, renews = self._around.context.store.time_ms(), self._around.histories.knows_open_ranges()
+        now_ms, renews = self._shared.context.store.time_ms(), self._shared.histories.knows_open_ranges()
         draft.content = WatchAnswer(self._pages, [], found.problems, now_ms, renews=renews)
         draft.needs_sync = draft.needs_sync and bool(self._pages)
         self.end()
-        self._around.replies.submit(draft)
+        self._shared.replies.submit(draft)

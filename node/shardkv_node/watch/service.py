@@ -18,7 +18,7 @@ from shardkv.wire.watch import WatchRequest, check_watch
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
-from shardkv_node.watch.call import Surroundings, WatchCall
+from shardkv_node.watch.call import WatchCall, WatchContext
 from shardkv_node.watch.history_manager import HistoryManager
 from shardkv_node.watch.listing import list_ranges
 from shardkv_node.watch.replies import Replies
@@ -34,7 +34,7 @@ class WatchService:
         self._context, self._history_bytes = context, history_bytes
         self.histories = HistoryManager(context, peers, history_bytes)
         self._tasks = Tasks()
-        self._around = Surroundings(context, steps, self.histories, Replies(store, committer))
+        self._shared = WatchContext(context, steps, self.histories, Replies(store, committer))
         self._calls = WaitingCalls[WatchCall](context.limits)
         store.writer.history.is_locked = committer.claims.is_locked
 
@@ -48,7 +48,7 @@ class WatchService:
                 f"Node {self._context.me().name} keeps no history for watches.",
                 hint="Set history_bytes in [node] above 0, and restart the node.",
             )
-        waiting = WatchCall(self._around, opened, request, partial(self._calls.reply, opened.connection, call.id))
+        waiting = WatchCall(self._shared, opened, request, partial(self._calls.reply, opened.connection, call.id))
         self._calls.add(opened.connection, call, waiting)
         waiting.wake()
 
