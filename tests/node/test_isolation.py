@@ -12,7 +12,7 @@ from shardkv.limits import MIB, Limits
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.vfs import storage_error
 from shardkv_node.engine.rows.columns import DELETE, PUT
-from shardkv_node.engine.writes.history import History, Upkeep
+from shardkv_node.engine.writes.history import History, HistoryWrite
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.writes import write_queue
 from shardkv_node.writes.queued_write import QueuedWrite
@@ -112,7 +112,7 @@ def test_a_write_whose_id_is_in_a_damaged_table_fails_alone():
 def test_a_write_whose_history_cannot_be_read_fails_alone(row, monkeypatch):
     store, damaged, healthy = damaged_store()
     store.writer.history.recorded[damaged] = History(1, (b"", None), store.tablets.find(damaged))
-    commit_write(store, Upkeep(damaged, [], DELETE, [], hidden={}, record=[(b"", None, 10_000, 1 << 50)]))
+    commit_write(store, HistoryWrite(damaged, [], DELETE, [], hidden={}, record=[(b"", None, 10_000, 1 << 50)]))
 
     def fail(*_):
         raise StorageError("The table cannot be read.")

@@ -14,7 +14,7 @@ from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.rows.source import PageOptions, ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets.pages import expiring_page
-from shardkv_node.engine.writes.history import History, Upkeep
+from shardkv_node.engine.writes.history import History, HistoryWrite
 from shardkv_node.engine.writes.history_rows import TIMERS
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 from shardkv_node.watch.pace import Pace
@@ -57,9 +57,9 @@ class HistoryIO:
                 await woken.wait()
 
     async def write(self, **tasks: Any) -> None:
-        """Write an `Upkeep` with these fields."""
+        """Write an `HistoryWrite` with these fields."""
         done = asyncio.Event()
-        upkeep = Upkeep(self.history.tablet.number, [], DELETE, [], hidden={}, uses_reserve=True, **tasks)
+        upkeep = HistoryWrite(self.history.tablet.number, [], DELETE, [], hidden={}, uses_reserve=True, **tasks)
         upkeep.done = lambda _: done.set()
         self.committer.submit(QueuedWrite(upkeep))
         await done.wait()

@@ -20,7 +20,7 @@ from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.writes import history_rows as stored
-from shardkv_node.engine.writes.history import CHANGE_ROW_BYTES, History, Upkeep
+from shardkv_node.engine.writes.history import CHANGE_ROW_BYTES, History, HistoryWrite
 from shardkv_node.engine.writes.history_rows import RANGES_MAX, RecordedRanges
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.watch.copies import counted_once
@@ -47,7 +47,7 @@ def recording(store, shard, tokens=(b"", None)):
 
 
 def keep_up(store, history, **tasks):
-    commit_write(store, Upkeep(history.tablet.number, [], DELETE, [], hidden={}, **tasks))
+    commit_write(store, HistoryWrite(history.tablet.number, [], DELETE, [], hidden={}, **tasks))
 
 
 def write_golden(path):

@@ -7,7 +7,7 @@ from shardkv.limits import Limits
 from shardkv.wire.watch import WatchPart, WatchRequest, check_watch
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.writes import history_rows as stored
-from shardkv_node.engine.writes.history import History, Upkeep
+from shardkv_node.engine.writes.history import History, HistoryWrite
 from shardkv_node.watch.holds import HOLDS_MAX, Holds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import paused_store
@@ -25,7 +25,7 @@ def shard():
     store, _ = paused_store(CrashVfs(), DEEP)
     tablet = store.tablets.create(b"t")
     history = store.writer.history.recorded[tablet] = History(5, (b"", None), store.tablets.find(tablet))
-    return history, lambda **tasks: commit_write(store, Upkeep(tablet, [], DELETE, [], hidden={}, **tasks))
+    return history, lambda **tasks: commit_write(store, HistoryWrite(tablet, [], DELETE, [], hidden={}, **tasks))
 
 
 def request_of(reader, start=b""):

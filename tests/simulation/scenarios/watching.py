@@ -367,7 +367,7 @@ def many_keys_expire_one_after_the_other():
     story, db = _story(nodes=1, replicas=1, shards=2)
     watched, keys = Watched(story), [b"session-%03d" % number for number in range(400)]
     ttls = rng.sample([1 + number / 50 for number in range(400)], k=400)
-    _noting(history_io, "scan", pages.append), _noting(history_io, "Upkeep", writes.append)
+    _noting(history_io, "scan", pages.append), _noting(history_io, "HistoryWrite", writes.append)
     db.batch_put(keys, [b"v"] * 400, ttl=ttls)
     started_at, ttl_of, late = scheduler.peek(), dict(zip(keys, ttls, strict=True)), {}
     while len(late) < 400 and (events := watched.read(2, limit=1)):
