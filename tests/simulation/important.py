@@ -18,7 +18,7 @@ LINES = {
     "a stalled node sheds a write": (f"{NODE}/writes/write_queue.py", "item.write.fail(refusal)"),
     "keys are evicted": (f"{NODE}/sizes/evictor.py", "write = Eviction("),
     "a history is trimmed": (f"{NODE}/watch/history_maintainer.py", "self._trim(await self.io.page(self._oldest_key"),
-    "`follow` confirms its changes": (f"{NODE}/watch/holds.py", "self._first_needed[reader] = change_key("),
+    "`follow` confirms its changes": (f"{NODE}/watch/retention_holds.py", "self._first_needed[reader] = change_key("),
     "a router parks a request": ("router/shardkv_router/forwarding.py", "self._park(row_slice, part)"),
     "the metadata is rebuilt": ("shardkv/control/recovery/rebuilding.py", "doubt=Doubt(rebuilds(saved))"),
     "a prune deletes files": (f"{BACKUP}/prune.py", "repository.objects.delete(names[first"),

@@ -21,10 +21,10 @@ from shardkv_node.engine.writes.history import HistoryUpdate
 from shardkv_node.engine.writes.history_rows import CHANGES, CHANGES_END, TIMERS, parse_change_key, time_of
 from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
 from shardkv_node.watch.history_io import HistoryIO
-from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.listing import named_ranges
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.reader import HistoryReader
+from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.span_set import SpanSet
 from shardkv_node.watch.thinning import Pass, Passes
@@ -40,7 +40,7 @@ class HistoryMaintainer:
     def __init__(
         self,
         io: HistoryIO,
-        holds: Holds,
+        holds: RetentionHolds,
         open_ranges: OpenRanges,
         shedding: Shedding,
         on_idle: Callable[[HistoryMaintainer], None],

@@ -19,9 +19,9 @@ from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
-from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
 
 CHECK_INTERVAL_S = 1.0
@@ -76,7 +76,7 @@ class HistoryManager:
     def _keep(self, history: History) -> HistoryMaintainer:
         self._recorder.recorded[history.tablet.number] = history
         io = HistoryIO(self._store, self._committer, self._pace, history, self._disk)
-        holds, open_ranges = Holds(history), OpenRanges(history, self.knows_open_ranges)
+        holds, open_ranges = RetentionHolds(history), OpenRanges(history, self.knows_open_ranges)
         shedding = Shedding(io, self._knows_skip_rows)
         maintainer = self.by_tablet[history.tablet.number] = HistoryMaintainer(
             io, holds, open_ranges, shedding, self._retire

@@ -19,7 +19,7 @@ from shardkv_node.engine.writes.history_rows import (
     encode,
     parse_change_key,
 )
-from shardkv_node.watch.holds import Holds
+from shardkv_node.watch.retention_holds import RetentionHolds
 
 UNRECORDED = 0
 """In place of a `keep`: the pass that removes the changes of ended ranges. It ends at the head."""
@@ -50,7 +50,7 @@ class Thinned:
 class Passes:
     """The passes of one shard. They are in memory, and start from the first row in each period."""
 
-    def __init__(self, history: History, holds: Holds) -> None:
+    def __init__(self, history: History, holds: RetentionHolds) -> None:
         self._history = history
         self._holds = holds
         self._by_keep: dict[int, Pass] = {}

@@ -8,7 +8,7 @@ from shardkv.wire.watch import WatchPart, WatchRequest, check_watch
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.history import History, HistoryWrite
-from shardkv_node.watch.holds import HOLDS_MAX, Holds
+from shardkv_node.watch.retention_holds import HOLDS_MAX, Holds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import paused_store
 from tests.node.engine.split_merge.tablets import DEEP

@@ -18,10 +18,10 @@ from shardkv_node.watch import copies, history_manager, reader
 from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
-from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import HistoryReader
+from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.thinning import Passes
 from shardkv_node.watch.waiting import Waiting
@@ -251,6 +251,10 @@ WATCH_REMOVALS = {
     "W30/each": (
         SECOND,
         STARTED_OVER,
-        (Holds.keep_ms, "self._first_needed.get(reader, CHANGES)", "max([CHANGES, *self._first_needed.values()])"),
+        (
+            RetentionHolds.keep_ms,
+            "self._first_needed.get(reader, CHANGES)",
+            "max([CHANGES, *self._first_needed.values()])",
+        ),
     ),
 }

@@ -1,4 +1,4 @@
-"""`Holds`: which change rows of a shard the readers that confirm, such as `backup follow`, still need (W30).
+"""`RetentionHolds`: which change rows of a shard the readers that confirm, such as `backup follow`, still need (W30).
 
 Invariant: a reader needs all rows until it has confirmed a position to this maintainer. So confirmations need not be
 stored: to forget one only keeps more.
@@ -12,7 +12,7 @@ HOLDS_MAX = 16
 """In a shard. Further readers record an ordinary range."""
 
 
-class Holds:
+class RetentionHolds:
     def __init__(self, history: History) -> None:
         self._history = history
         self._first_needed: dict[bytes, bytes] = {}
