@@ -9,7 +9,7 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.sizes.service import SizeService
-from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.rate_limiter import Pace
 
 
 @pytest.mark.parametrize(("step_s", "rest_s"), [(0.01, 0), (0.3, 1.7), (60, 0)], ids=["short", "long", "paused"])

@@ -11,7 +11,7 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
     shedding                  deletes the inherited change rows that belong to the other half of a split
     open_ranges               keeps the ranges of lasting watches recorded, without writes
     retention_holds           keep changes for `backup follow` until it has stored them
-    history_io, pace          how the upkeep scans and writes, and how much time it may take
+    history_io, rate_limiter  how the upkeep scans and writes, and how much time it may take
     copies, listing           the sizes of the histories, for their limit and for `cluster history`
     invariants                checks a history against its rows, for the simulation
     span_set                  a union of key ranges

@@ -95,7 +95,7 @@ class Expiries:
             if self._near.earliest_ms > self._io.store.time_ms():
                 await self._io.sleep(self._near.earliest_ms, self._has_earlier_timer)
                 continue
-            await self._io.pace.beat()
+            await self._io.limiter.beat()
             now_ms = self._io.store.time_ms()
             while keys := self._near.take_due(now_ms):
                 await self._io.succeeds(self._review_hints(keys, now_ms))
@@ -126,7 +126,7 @@ class Expiries:
             if self.strays:
                 await self._io.succeeds(self._remove_strays())
             elif due_ms <= self._io.store.time_ms():
-                await self._io.pace.beat()
+                await self._io.limiter.beat()
                 await self._io.succeeds(self._sweep(with_strays=False))
             else:
                 await self._io.sleep(due_ms, self._has_work_for_sweep)

@@ -17,7 +17,7 @@ from shardkv_node.engine.tablets.pages import expiring_page
 from shardkv_node.engine.writes.history import History, HistoryWrite
 from shardkv_node.engine.writes.history_rows import TIMERS
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
-from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.reader import NotSorted, scan
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.queued_write import QueuedWrite
@@ -30,9 +30,11 @@ RETRY_S = 0.2
 class HistoryIO:
     """What the parts of one maintainer share."""
 
-    def __init__(self, store: Store, committer: Committer, pace: Pace, history: History, disk: DiskReads) -> None:
+    def __init__(
+        self, store: Store, committer: Committer, limiter: HistoryRateLimiter, history: History, disk: DiskReads
+    ) -> None:
         self.disk = disk
-        self.store, self.committer, self.pace, self.history = store, committer, pace, history
+        self.store, self.committer, self.limiter, self.history = store, committer, limiter, history
         self.problem: ShardKVError | None = None
         """Why the last attempt failed."""
 
@@ -84,7 +86,7 @@ class HistoryIO:
 
         while True:
             with suppress(NotSorted):
-                return await self.disk.run(step, self.pace.step)
+                return await self.disk.run(step, self.limiter.step)
 
     async def page(self, start: bytes, stop: bytes | None) -> ScanPage:
         """Scan one step of hidden rows that cannot wait for the budget, after other work had its turn."""

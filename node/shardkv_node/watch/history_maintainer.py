@@ -199,7 +199,7 @@ class HistoryMaintainer:
         thins_ms, next_pass = (inf, None) if self._is_disk_full else self._passes.next(self.ageless_until_ms)
         thins_ms += TRIM_EVERY_MS
         if ends_ms <= now_ms:
-            await self.io.pace.beat()
+            await self.io.limiter.beat()
             with self.open_ranges.closing(now_ms) as closed:
                 await self.io.write(close=closed, end_before_ms=now_ms)
         elif not ranges.entries and self.history.head().is_empty:
@@ -229,7 +229,7 @@ class HistoryMaintainer:
     async def _wait_for_beat(self, row_ms: int) -> None:
         """`row_ms`: the time of the next row. With 0, the last step has left work, which continues at once."""
         if row_ms:
-            await self.io.pace.beat()
+            await self.io.limiter.beat()
 
     async def end_ranges(self, ranges: Collection[RangeName]) -> None:
         """End ranges before their time, and free their changes. The watchers that need them expire (W3)."""

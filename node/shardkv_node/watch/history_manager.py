@@ -20,7 +20,7 @@ from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
 from shardkv_node.watch.open_ranges import OpenRanges
-from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
 
@@ -45,7 +45,7 @@ class HistoryManager:
         self._tick = tick_of(self._loop)
         self._disk = context.disk
         self.sizes = HistorySizes(store, context.disk)
-        self._pace = Pace()
+        self._limiter = HistoryRateLimiter()
         self._open_ranges_known = (-1, False)
         """The revision of a view, and whether all its processes know open ranges."""
         self._started_ms = store.time_ms()
@@ -75,7 +75,7 @@ class HistoryManager:
 
     def _keep(self, history: History) -> HistoryMaintainer:
         self._recorder.recorded[history.tablet.number] = history
-        io = HistoryIO(self._store, self._committer, self._pace, history, self._disk)
+        io = HistoryIO(self._store, self._committer, self._limiter, history, self._disk)
         holds, open_ranges = RetentionHolds(history), OpenRanges(history, self.knows_open_ranges)
         shedding = Shedding(io, self._knows_skip_rows)
         maintainer = self.by_tablet[history.tablet.number] = HistoryMaintainer(

@@ -19,7 +19,7 @@ from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
 from shardkv_node.watch.open_ranges import OpenRanges
-from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
@@ -196,8 +196,12 @@ WATCH_REMOVALS = {
         (Expiries.keep_sweeping, "elif due_ms", "elif not self._swept_ms and due_ms"),
         (Expiries.keep_sweeping, "sleep(due_ms,", "sleep(inf,"),
     ),
-    "W25/beat": (MANY, "writes too often", _returns(Pace.beat, None)),
-    "W25/budget": ("sweeps_of_all_shards_share_one_budget", "take too much", (Pace._charge, "/ SHARE", "* 0")),
+    "W25/beat": (MANY, "writes too often", _returns(HistoryRateLimiter.beat, None)),
+    "W25/budget": (
+        "sweeps_of_all_shards_share_one_budget",
+        "take too much",
+        (HistoryRateLimiter._charge, "/ SHARE", "* 0"),
+    ),
     "W26/thin": (OWN_KEEP, "outlive their keep", _returns(Passes.next, "inf, None")),
     "W26/mark": (OWN_KEEP, NOT_EXPIRED, (Passes.thin, "[*link.ended, *gaps]", "link.ended")),
     "W26/free": ("operator_frees_one_range", "is not freed", _returns(Passes._can_free, False)),

@@ -1,4 +1,4 @@
-"""`Pace`: spreads the background work for watches over time, for all shards of a node together (W25)."""
+"""`HistoryRateLimiter`: spreads the background work for watches over time, for all shards of a node together (W25)."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -15,8 +15,8 @@ STEP_S_MAX = 0.5
 """No more is charged for a step, or the scans of a node that was paused in one would rest for nine times the pause."""
 
 
-class Pace:
-    """The pace of one node."""
+class HistoryRateLimiter:
+    """The limiter that all maintainers of one node share."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
