@@ -1,4 +1,4 @@
-"""Watches on a node: reads the histories of its shards, holds waiting calls, and does the upkeep.
+"""Watches on a node: reads the histories of its shards, holds waiting calls, and does the maintenance.
 
 WATCH.md has the design and the rules, and says how to change one. The engine records the history, in
 ../engine/writes/history.py.
@@ -6,12 +6,12 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
     service, call             accept a WATCH call, and run it
     reader, waiting, replies  read its pages; wait for a change; send the reply
     history_manager, history_maintainer
-                              the upkeep of all histories, and of one
+                              the maintenance of all histories, and of one
     expiries, thinning        turn timers into events; take unneeded changes out of old change rows
     shedding                  deletes the inherited change rows that belong to the other half of a split
     open_ranges               keeps the ranges of lasting watches recorded, without writes
     retention_holds           keep changes for `backup follow` until it has stored them
-    history_io, rate_limiter  how the upkeep scans and writes, and how much time it may take
+    history_io, rate_limiter  how the maintenance scans and writes, and how much time it may take
     copies, listing           the sizes of the histories, for their limit and for `cluster history`
     invariants                checks a history against its rows, for the simulation
     span_set                  a union of key ranges

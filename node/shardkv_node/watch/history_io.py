@@ -1,4 +1,4 @@
-"""`HistoryIO`: how the upkeep of a shard's history scans, writes and tries again."""
+"""`HistoryIO`: how the maintenance of a shard's history scans, writes and tries again."""
 
 import asyncio
 import logging
@@ -59,14 +59,14 @@ class HistoryIO:
                 await woken.wait()
 
     async def write(self, **tasks: Any) -> None:
-        """Write an `HistoryWrite` with these fields."""
+        """Write a `HistoryWrite` with these fields."""
         done = asyncio.Event()
-        upkeep = HistoryWrite(self.history.tablet.number, [], DELETE, [], hidden={}, uses_reserve=True, **tasks)
-        upkeep.done = lambda _: done.set()
-        self.committer.submit(QueuedWrite(upkeep))
+        write = HistoryWrite(self.history.tablet.number, [], DELETE, [], hidden={}, uses_reserve=True, **tasks)
+        write.done = lambda _: done.set()
+        self.committer.submit(QueuedWrite(write))
         await done.wait()
-        if upkeep.error is not None:
-            raise upkeep.error
+        if write.error is not None:
+            raise write.error
 
     async def fetch_timers(self, keys: Sequence[bytes]) -> None:
         """Wait until these keys and their timers can be read without the disk."""

@@ -1,4 +1,4 @@
-"""The upkeep of one shard's history, for as long as this node serves the shard.
+"""The maintenance of one shard's history, for as long as this node serves the shard.
 
 The maintainer adds, extends and ends ranges, reviews timers, and sheds, thins and trims change rows. It does all of it
 by `HistoryWrite` writes, which are replicated like any other, and decided only when they are sequenced. So a maintainer
@@ -17,7 +17,7 @@ from shardkv.wire.history import RangeName
 from shardkv.wire.spans import Span, is_one_key, overlap
 from shardkv.wire.watch import KEEP_MS_MIN, Position, WatchRequest
 from shardkv_node.engine.rows.source import NotInMemory, ScanPage
-from shardkv_node.engine.writes.history import HistoryUpdate
+from shardkv_node.engine.writes.history import HistoryEffects
 from shardkv_node.engine.writes.history_rows import CHANGES, CHANGES_END, TIMERS, parse_change_key, time_of
 from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
 from shardkv_node.watch.history_io import HistoryIO
@@ -245,13 +245,13 @@ class HistoryMaintainer:
             self._passes.restart()
             self._changed.set()
 
-    def on_applied(self, news: HistoryUpdate) -> None:
-        self.expiries.on_timers_set(news.timers)
-        if news.ended:
-            self.expiries.on_ranges_ended(news.ended)
-            for span in news.ended:
+    def on_applied(self, effects: HistoryEffects) -> None:
+        self.expiries.on_timers_set(effects.timers)
+        if effects.ended:
+            self.expiries.on_ranges_ended(effects.ended)
+            for span in effects.ended:
                 self._indexed.remove(span)
-            for span in [span for span in self._indexing if any(overlap(span, each) for each in news.ended)]:
+            for span in [span for span in self._indexing if any(overlap(span, each) for each in effects.ended)]:
                 self._indexing.pop(span).cancel()
 
     async def _thin(self, current: Pass) -> None:

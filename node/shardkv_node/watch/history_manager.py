@@ -12,7 +12,7 @@ from shardkv.errors import DiskFull, ShardKVError, ShardUnavailable
 from shardkv.transport.loop import tick_of
 from shardkv.wire.history import LimitHistory
 from shardkv.wire.messages import OPEN_RANGES, SKIP_ROWS, Op
-from shardkv_node.engine.writes.history import History, HistoryUpdate
+from shardkv_node.engine.writes.history import History, HistoryEffects
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
@@ -115,8 +115,8 @@ class HistoryManager:
         if tablet not in self.by_tablet:
             self._recorder.recorded.pop(tablet, None)
 
-    def _on_applied(self, news: dict[int, HistoryUpdate]) -> None:
-        for tablet, of_tablet in news.items():
+    def _on_applied(self, effects: dict[int, HistoryEffects]) -> None:
+        for tablet, of_tablet in effects.items():
             if maintainer := self.by_tablet.get(tablet):
                 maintainer.on_applied(of_tablet)
                 if maintainer.waiting:

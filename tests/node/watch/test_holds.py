@@ -21,7 +21,7 @@ GOLDEN_ROW = bytes.fromhex("91 93 c4 01 61 cd 27 10 64")
 
 @pytest.fixture
 def shard():
-    """A history, and a function that writes an upkeep to it."""
+    """A history, and a function that applies a `HistoryWrite` to it."""
     store, _ = paused_store(CrashVfs(), DEEP)
     tablet = store.tablets.create(b"t")
     history = store.writer.history.recorded[tablet] = History(5, (b"", None), store.tablets.find(tablet))

@@ -45,7 +45,7 @@ SHED = "nearly_empty_half_sheds_the_history_and_is_merged_again"
 TAIL = "watched_tail_moves_without_the_history_of_its_parent"
 
 _Update = history._Update
-_LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
+_LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    history_writes:"
 _PENDING = "if key in getattr(self, 'pending', ()):\n        return self.pending[key] or None\n    records ="
 _TO_THE_HEAD = "return [replace(part, position=self._history.position(), after=None)]\n        raise cursor_expired("
 
@@ -55,7 +55,7 @@ def _returns(function, value):
 
 
 WATCH_REMOVALS = {
-    "W1/same-batch": (RESTARTS, GAP, (Recorder.record, "upkeeps:", _LATE)),
+    "W1/same-batch": (RESTARTS, GAP, (Recorder.record, "history_writes:", _LATE)),
     "W1/last-wins": (RESTARTS, "no node has made", _returns(history._in_order, "sorted(changes)")),
     "W2/load-ranges": (RESTARTS, EXPIRED, _returns(history_manager._may_have_rows, False)),
     "W3/link-on-add": (
