@@ -27,7 +27,7 @@ from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.span_set import SpanSet
-from shardkv_node.watch.thinning import Pass, Passes
+from shardkv_node.watch.thinning import ThinningPass, ThinningPasses
 from shardkv_node.watch.waiting import Waiting
 
 TRIM_EVERY_MS = 1000
@@ -68,7 +68,7 @@ class HistoryMaintainer:
         """Keys that have their timers, and those that will when the future is done (W12)."""
         self._oldest_key, self._oldest_ms = CHANGES, 0
         """No change row is below this key, and the first one is not older than this."""
-        self._passes = Passes(self.history, holds)
+        self._passes = ThinningPasses(self.history, holds)
         self.expiries = Expiries(io, on_clean=self._changed.set)
         self._tasks.start(self._run())
 
@@ -254,7 +254,7 @@ class HistoryMaintainer:
             for span in [span for span in self._indexing if any(overlap(span, each) for each in effects.ended)]:
                 self._indexing.pop(span).cancel()
 
-    async def _thin(self, current: Pass) -> None:
+    async def _thin(self, current: ThinningPass) -> None:
         thin = partial(self._passes.thin, current, self._store.time_ms())
         step = await self.io.in_background(max(current.key, self._oldest_key), CHANGES_END, thin)
         if step.rows:

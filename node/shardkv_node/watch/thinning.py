@@ -26,7 +26,7 @@ UNRECORDED = 0
 
 
 @dataclass(slots=True)
-class Pass:
+class ThinningPass:
     """The rows below `key` have only changes with a `keep` above `keep_ms`. The next is not older than `time_ms`."""
 
     keep_ms: int
@@ -35,10 +35,10 @@ class Pass:
 
 
 @dataclass(slots=True)
-class Thinned:
+class ThinningStep:
     """One step of a pass."""
 
-    following: Pass | None
+    following: ThinningPass | None
     """None: the pass has ended."""
     rows: dict[bytes, bytes] = field(default_factory=dict)
     own_bytes: int = 0
@@ -47,13 +47,13 @@ class Thinned:
     ended: list[Span] = field(default_factory=list)
 
 
-class Passes:
+class ThinningPasses:
     """The passes of one shard. They are in memory, and start from the first row in each period."""
 
     def __init__(self, history: History, holds: RetentionHolds) -> None:
         self._history = history
         self._holds = holds
-        self._by_keep: dict[int, Pass] = {}
+        self._by_keep: dict[int, ThinningPass] = {}
         self._ranges = RecordedRanges()
         self._keeps: set[int] = set()
         self._has_work: dict[int, bool] = {}
@@ -63,9 +63,9 @@ class Passes:
 
     def restart(self) -> None:
         """Look at all rows again."""
-        self._by_keep = {keep_ms: Pass(keep_ms, CHANGES) for keep_ms in (UNRECORDED, *self._by_keep)}
+        self._by_keep = {keep_ms: ThinningPass(keep_ms, CHANGES) for keep_ms in (UNRECORDED, *self._by_keep)}
 
-    def next(self, ageless_until_ms: int) -> tuple[float, Pass | None]:
+    def next(self, ageless_until_ms: int) -> tuple[float, ThinningPass | None]:
         """Return the pass that is due first, and when it has a row of its age."""
         self._follow_ranges()
         if len(self._keeps) < 2 and UNRECORDED not in self._by_keep:
@@ -77,7 +77,7 @@ class Passes:
         due.sort(key=lambda pair: pair[0])
         return next((pair for pair in due if self._can_free(pair[1].keep_ms)), (inf, None))
 
-    def _keep_ms(self, current: Pass, key: bytes) -> int:
+    def _keep_ms(self, current: ThinningPass, key: bytes) -> int:
         """Return the age at which a pass thins the change row with this key."""
         return max(current.keep_ms, self._holds.keep_ms(key))
 
@@ -86,10 +86,10 @@ class Passes:
         if ranges is not self._ranges:
             self._ranges, self._keeps, self._has_work = ranges, {entry[2] for entry in ranges.entries}, {}
             for keep_ms in self._keeps - passes.keys():
-                passes[keep_ms] = Pass(keep_ms, self.head_key)
+                passes[keep_ms] = ThinningPass(keep_ms, self.head_key)
             for keep_ms in passes.keys() - self._keeps - {UNRECORDED}:
                 left = passes.pop(keep_ms)
-                passes[UNRECORDED] = Pass(UNRECORDED, min(left.key, passes.get(UNRECORDED, left).key))
+                passes[UNRECORDED] = ThinningPass(UNRECORDED, min(left.key, passes.get(UNRECORDED, left).key))
         if (position := self._history.position()) is not None:
             self.head_key = change_key(*position, 0)
 
@@ -103,19 +103,19 @@ class Passes:
     def _kept_beyond(self, keep_ms: int) -> RecordedRanges:
         return RecordedRanges(entry for entry in self._history.ranges().entries if entry[2] > keep_ms)
 
-    def thin(self, current: Pass, now_ms: int, page: ScanPage) -> Thinned:
+    def thin(self, current: ThinningPass, now_ms: int, page: ScanPage) -> ThinningStep:
         """Return the next step of a pass. `page`: the change rows from its key on."""
         keep_ms, kept = current.keep_ms, self._kept_beyond(current.keep_ms)
-        step = Thinned(None)
+        step = ThinningStep(None)
         if page.frontier is not None:
-            step.following = Pass(keep_ms, page.frontier)
+            step.following = ThinningPass(keep_ms, page.frontier)
         elif keep_ms != UNRECORDED:
             end = page.keys[-1] + b"\0" if page.keys else current.key
-            step.following = Pass(keep_ms, max(end, self.head_key), now_ms)
+            step.following = ThinningPass(keep_ms, max(end, self.head_key), now_ms)
         for key, row in zip(page.keys, page.values, strict=True):
             link = decode_change_row(row)
             if keep_ms != UNRECORDED and link.time_ms + self._keep_ms(current, key) > now_ms:
-                step.following = Pass(keep_ms, key, link.time_ms)
+                step.following = ThinningPass(keep_ms, key, link.time_ms)
                 break
             if gaps := _gaps_with(kept.bounds, [change[1] for change in link.changes]):
                 link.changes = [change for change in link.changes if kept.has(change[1])]
@@ -128,7 +128,7 @@ class Passes:
                     step.inherited_bytes += len(row) - len(step.rows[key])
         return step
 
-    def advance(self, current: Pass, step: Thinned) -> None:
+    def advance(self, current: ThinningPass, step: ThinningStep) -> None:
         """Note that a step was written, unless its pass has restarted in the meantime."""
         if self._by_keep.get(current.keep_ms) is current:
             del self._by_keep[current.keep_ms]

@@ -23,7 +23,7 @@ from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.shedding import Shedding
-from shardkv_node.watch.thinning import Passes
+from shardkv_node.watch.thinning import ThinningPasses
 from shardkv_node.watch.waiting import Waiting
 from shardkv_router import watching
 from shardkv_router.protocols.redis import runs
@@ -202,9 +202,9 @@ WATCH_REMOVALS = {
         "take too much",
         (HistoryRateLimiter._charge, "/ SHARE", "* 0"),
     ),
-    "W26/thin": (OWN_KEEP, "outlive their keep", _returns(Passes.next, "inf, None")),
-    "W26/mark": (OWN_KEEP, NOT_EXPIRED, (Passes.thin, "[*link.ended, *gaps]", "link.ended")),
-    "W26/free": ("operator_frees_one_range", "is not freed", _returns(Passes._can_free, False)),
+    "W26/thin": (OWN_KEEP, "outlive their keep", _returns(ThinningPasses.next, "inf, None")),
+    "W26/mark": (OWN_KEEP, NOT_EXPIRED, (ThinningPasses.thin, "[*link.ended, *gaps]", "link.ended")),
+    "W26/free": ("operator_frees_one_range", "is not freed", _returns(ThinningPasses._can_free, False)),
     "W27": (FOLLOWER, "too much history", _returns(history_manager.HistoryManager.on_limit, None)),
     "W28": (
         "shard_returns_while_a_program_waits_for_an_event",
@@ -251,7 +251,7 @@ WATCH_REMOVALS = {
         STARTED_OVER,
         (HistoryMaintainer._keep_ms, "self._holds.keep_ms(key)", "0"),
     ),
-    "W30/thin": (SECOND, STARTED_OVER, (Passes._keep_ms, "self._holds.keep_ms(key)", "0")),
+    "W30/thin": (SECOND, STARTED_OVER, (ThinningPasses._keep_ms, "self._holds.keep_ms(key)", "0")),
     "W30/each": (
         SECOND,
         STARTED_OVER,
