@@ -10,7 +10,7 @@ REPLICATION.md has the design and the rules, and says how to change one.
     tablet_source, download, refill  send the whole tablet of a shard; fetch it; install it
     replication                      connects all of this to the node's event loop, store and topology
     lease_setting                    turns read leases on and off
-    absences                         what each node that is behind has missed
+    follower_lag                     what each node that is behind has missed
     retention, log_holds             how much of the log is kept for other replicas, and for copies in progress
     comparing, copy_check            `cluster verify`; the check of the copies that stay when others are deleted
     offline                          serves the tools for a stopped node

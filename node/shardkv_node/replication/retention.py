@@ -16,8 +16,8 @@ from shardkv.errors import StorageError
 from shardkv.limits import MIB
 from shardkv.servers.config import NodeSection
 from shardkv.topology.documents import ShardDocument
-from shardkv_node.replication.absences import Absences
 from shardkv_node.replication.core.state import NodeState
+from shardkv_node.replication.follower_lag import FollowerLag
 from shardkv_node.replication.log_holds import COPY_BYTES_MIN, room_taken
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext
@@ -37,7 +37,7 @@ class Retention:
         self._node = node
         self._segments = node.storage.segments
         self._settings = settings
-        self._absences = Absences(node)
+        self._lag = FollowerLag(node)
         self._bytes_grow = "node.replication_log_bytes" not in given
         self._age_grows = "node.replication_log_ms" not in given
         self._tablet_sizes: dict[int, int] = {}
@@ -51,7 +51,7 @@ class Retention:
     def trim(self, elapsed_s: float) -> None:
         """Expire the segments beyond the limits, and start to delete them. Call it about once a second."""
         segments, size = self._segments, self._segments.size
-        self._absences.review()
+        self._lag.review()
         with suppress(StorageError):
             self._expired += segments.expire(elapsed_s, *(self._limits() if segments.closed else (0, 0, 0)))
         self._expired_bytes += size - segments.size
@@ -81,7 +81,7 @@ class Retention:
                 age_s_max = inf
         # Even a transfer, or a limit that is set, gets only half of the room, so that no write is refused for the log.
         held_bytes_max = room_bytes // 2 if self._node.storage.chains else 0
-        useful_bytes = useful_log_bytes(self._node, self._tablet_sizes, self._absences)
+        useful_bytes = useful_log_bytes(self._node, self._tablet_sizes, self._lag)
         return min(bytes_max, useful_bytes), age_s_max, held_bytes_max
 
     def _measure_tablets(self) -> None:
@@ -103,7 +103,7 @@ class Retention:
         self._deleting = None
 
 
-def useful_log_bytes(node: NodeState, sizes: Mapping[int, int], absences: Absences) -> int:
+def useful_log_bytes(node: NodeState, sizes: Mapping[int, int], lag: FollowerLag) -> int:
     """Return how much of the log is worth keeping to save full copies. `sizes`: by shard.
 
     Followers keep it too, because one of them may be the primary by the time that an absent replica returns.
@@ -116,7 +116,7 @@ def useful_log_bytes(node: NodeState, sizes: Mapping[int, int], absences: Absenc
     # Before its first view, a node cannot tell which of its shards have a replica that is behind.
     in_sync = {shard for shard, replica in node.replicas.items() if _is_in_sync(replica.document)}
     copy_bytes = sum(size for shard, size in sizes.items() if shard not in in_sync)
-    return max(COPY_BYTES_MIN, copy_bytes, absences.needed_bytes(sizes, COPY_BYTES_MIN))
+    return max(COPY_BYTES_MIN, copy_bytes, lag.needed_bytes(sizes, COPY_BYTES_MIN))
 
 
 def _are_all_in_sync(node: NodeState) -> bool:

@@ -2,7 +2,7 @@
 
 from shardkv.backup.following import confirming
 from shardkv.backup.following.series_writer import SeriesWriter
-from shardkv_node.replication import absences, log_holds, retention
+from shardkv_node.replication import follower_lag, log_holds, retention
 
 BEHIND = "log_is_kept_only_for_a_replica_that_is_behind"
 LIMITS = retention.Retention._limits
@@ -55,12 +55,12 @@ RETENTION_REMOVALS = {
     "S16": (
         "writes_to_other_shards_cost_an_absent_replica_nothing",
         "needs a full copy",
-        (absences.Absences.needed_bytes, "if missed_bytes <=", "if segments.size <="),
+        (follower_lag.FollowerLag.needed_bytes, "if missed_bytes <=", "if segments.size <="),
     ),
     "S16/lost": (
         "log_that_has_lost_a_missed_write_is_freed",
         "kept for nobody",
-        (absences.Absences.needed_bytes, ">= oldest", ">= 0"),
+        (follower_lag.FollowerLag.needed_bytes, ">= oldest", ">= 0"),
     ),
     "S11/copy": (
         "absent_replica_misses_more_than_a_full_copy",

@@ -1,4 +1,4 @@
-"""`Absences`: how much each node that is behind has missed of this node's replication log, and since when (S16).
+"""`FollowerLag`: how much each node that is behind has missed of this node's replication log, and since when (S16).
 
 All shards of a node share one log, so its length says little about what a replica would have to fetch from it.
 No safety depends on these counts. They lack the first second of an absence, and all writes before a restart of this
@@ -26,7 +26,7 @@ class _AbsenceStart:
     """The replica lacks a write in this segment or an earlier one. Without them, it needs a full copy anyway."""
 
 
-class Absences:
+class FollowerLag:
     """Call `review` about once a second."""
 
     def __init__(self, node: NodeState) -> None:
