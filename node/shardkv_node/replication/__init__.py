@@ -12,7 +12,7 @@ REPLICATION.md has the design and the rules, and says how to change one.
     lease_setting                    turns read leases on and off
     follower_lag                     what each node that is behind has missed
     retention, log_holds             how much of the log is kept for other replicas, and for copies in progress
-    comparing, copy_check            `cluster verify`; the check of the copies that stay when others are deleted
+    consistency_check, copy_check    `cluster verify`; the check of the copies that stay when others are deleted
     offline                          serves the tools for a stopped node
 
 Invariants: every member of the ISR has every acknowledged write. The engine receives only committed rows.

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 from shardkv import errors
 from shardkv.control.shards.node_steps import label_on
-from shardkv_node.replication.comparing import ABANDONED_S
+from shardkv_node.replication.consistency_check import ABANDONED_S
 from tests.simulation.world import scheduler
 
 SNAPSHOT_KEEP_S = 60

@@ -7,7 +7,7 @@ from itertools import pairwise
 from shardkv import AsyncClient, Client
 from shardkv.wire.frames import route_of
 from shardkv_node.disk_reads import DiskReads
-from shardkv_node.replication import comparing
+from shardkv_node.replication import consistency_check
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
@@ -110,7 +110,7 @@ def a_comparison_reports_bytes_within_a_shard():
         await asyncio.sleep(0.05)
         return await read(disk, work)
 
-    comparing.STEP_ROWS, DiskReads.run = 20, read_slowly  # so that a small shard takes as long as a large one
+    consistency_check.STEP_ROWS, DiskReads.run = 20, read_slowly  # so that a small shard takes as long as a large one
     reports = []
     [comparison] = story.admin.verify(on_bytes=lambda *report: reports.append(report))
     DiskReads.run = read

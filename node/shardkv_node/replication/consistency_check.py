@@ -1,4 +1,4 @@
-"""`Comparer`: compares the live rows of a shard's replicas while it is served.
+"""`ConsistencyChecker`: compares the live rows of a shard's replicas while it is served.
 
 The primary holds the shard's requests for one round trip, in which every member of the ISR takes a snapshot at the same
 position (COMPARE_STEP). Each then hashes the rows that are live at the latest of their clocks: deleted and expired rows
@@ -95,7 +95,7 @@ class _Hashing:
         self._rows, self._next = self._rows + len(keys), page.frontier
 
 
-class Comparer:
+class ConsistencyChecker:
     """The comparisons of one node. `apply_through`: as in `Replication`."""
 
     def __init__(
