@@ -10,7 +10,7 @@ from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.job_documents import ACTIVE
 from shardkv.transport.loop import Tasks
 from shardkv_node.engine.store_tablets import with_hidden_tablet
-from shardkv_node.replication.core import proof
+from shardkv_node.replication.core import rollback_detection
 from shardkv_node.replication.core.state import LocalReplica, NodeState
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.runtime.node_context import NodeContext
@@ -42,7 +42,7 @@ class CopyCheck:
         """A primary may have forgotten writes before its start. It does not replace the members that could tell."""
         if replica.document.node != self._node.name:
             return True
-        return replica.leader is not None and not proof.awaited_witnesses(self._node, replica.leader)
+        return replica.leader is not None and not rollback_detection.awaited_witnesses(self._node, replica.leader)
 
     def close(self) -> None:
         self._tasks.cancel()

@@ -20,7 +20,7 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import KEYSPACES, SHARDS, KeyspaceDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv_node.replication.core.messages import Room
-from shardkv_node.replication.core.proof import awaited_witnesses
+from shardkv_node.replication.core.rollback_detection import awaited_witnesses
 from tests.node.replication.sim_checks import Checks
 from tests.node.replication.sim_node import Node
 

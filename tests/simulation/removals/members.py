@@ -1,7 +1,7 @@
 """The rules for a change of members, and for unsynced rows: (scenario, finding, edits), as in __init__.py."""
 
 from shardkv_node.backup.cut import CutPins, Pins
-from shardkv_node.replication.core import proof
+from shardkv_node.replication.core import rollback_detection
 from tests.node.replication.membership.scopes import FIXES
 
 GONE = "Acknowledged keys are gone"
@@ -15,7 +15,7 @@ MEMBER_REMOVALS = {
     "P18/drained": (
         "primary_is_rolled_back_while_its_witness_is_drained",
         GONE,
-        (proof.awaited_witnesses, "settings.away_ms", "0"),
+        (rollback_detection.awaited_witnesses, "settings.away_ms", "0"),
     ),
     "synced-cut": (
         "power_fails_after_a_backup",

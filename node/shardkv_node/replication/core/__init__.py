@@ -5,7 +5,7 @@
     primary, shipping       commit batches and confirm reads; send batches and heartbeats
     follower                answers them
     membership              takes shards over, hands them over, and changes the ISR
-    proof                   finds replicas that have forgotten writes
+    rollback_detection      finds replicas that have forgotten writes
     disk_watch, link_watch  find sick disks and slow peers
     clocks, read_leases     keep expiry clocks together; answer reads without a round trip
 

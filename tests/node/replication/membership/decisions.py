@@ -16,7 +16,7 @@ from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.errors import ShardKVError
 from shardkv.metadata import replacement
 from shardkv.topology.documents import REPLICA_COUNTS, JobDocument
-from shardkv_node.replication.core import proof
+from shardkv_node.replication.core import rollback_detection
 from shardkv_node.replication.core.membership import Membership
 from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState, Peer, ReplicaProgress
 from shardkv_node.replication.log.records import Position
@@ -133,7 +133,7 @@ def report(node):
     is_checked = has_all_writes(node) is not None and not node.is_lost
     if is_checked and node.view.shard.node == node.name:
         real, replica = _as_real(node)
-        is_checked = bool(node.lead) and not proof.awaited_witnesses(real, replica.leader)
+        is_checked = bool(node.lead) and not rollback_detection.awaited_witnesses(real, replica.leader)
     return node.name, node.is_lost, is_checked
 
 

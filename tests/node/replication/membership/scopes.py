@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from shardkv.control.shards import replicas
-from shardkv_node.replication.core import proof
+from shardkv_node.replication.core import rollback_detection
 from shardkv_node.replication.core.membership import Membership
 from tests.node.replication.membership import accepted
 
@@ -42,7 +42,11 @@ FIXES = {
     "P18 a witness counts while it is moved": (
         "move-with-one-behind",
         "LOST",
-        (proof.awaited_witnesses, "in intact and", "in {*intact} - {document.change and document.change.leaving} and"),
+        (
+            rollback_detection.awaited_witnesses,
+            "in intact and",
+            "in {*intact} - {document.change and document.change.leaving} and",
+        ),
     ),
     "P8 an abort removes a learner": (
         "move-with-one-behind",
