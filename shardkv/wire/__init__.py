@@ -11,7 +11,7 @@
     checks           validates keys, values and ranges
     cut_hold         how long a cut may hold writes
     held_up          the refusals that ask for a retry in a frame of its own
-    targets          limits and merges the rows that the values of a page name
+    index_lookups    limits and merges the rows that the values of a page name
     rows, spans      split and join frames; arithmetic of ranges
 
 Invariants: a decoder returns only the declared types, with bounded lengths. Numbers are never reused. New fields go to

@@ -3,7 +3,7 @@
     row_reads   builds the answer from the store
     cold_gets   fetches the rows of a READ that needs the disk
     warming     loads the filters and sketches of a large store in the background
-    target_reads
+    index_lookups
                 adds the rows that the values of a page name
     marks       tells a transaction since when its rows are unchanged
     read_gate   holds the answer until it is safe to send

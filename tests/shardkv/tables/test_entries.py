@@ -6,8 +6,8 @@ import pytest
 
 from shardkv import Admin, Client, Table
 from shardkv.tables.fences import all_fences
+from shardkv.wire.index_lookups import merged_targets
 from shardkv.wire.messages import Page
-from shardkv.wire.targets import merged_targets
 from tests.shardkv.tables.shop import INDEXES, KEY, Order, day
 
 OWN = INDEXES | {"own": ("customer", "placed")}

@@ -3,7 +3,7 @@
 from shardkv.tables.aio import agreement, bulk, definitions, inserts, note_feed, notes, upgrade, writes
 from shardkv.tables.aio.entries import AsyncTableEntries as Entries
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as HistoryWrite
-from shardkv_node.reads.target_reads import TargetReader
+from shardkv_node.reads.index_lookups import IndexLookupReader
 
 ADDED, UPGRADED = "index_is_added_while_older_code_writes", "table_is_upgraded_while_older_code_writes"
 OLD_ADDED = "index_of_format_1_is_added_over_a_stale_entry"
@@ -25,17 +25,17 @@ TABLE_REMOVALS = {
     "table/fenced-targets": (
         "index_is_read_after_it_was_dropped",
         "hides a record",
-        (TargetReader.add_targets, "if follow.guards else", "if False else"),
+        (IndexLookupReader.add_targets, "if follow.guards else", "if False else"),
     ),
     "table/locked-targets": (
         "index_is_read_while_commits_are_finished_late",
         "is outdated",
-        (TargetReader._read, "if self._claims.queues:", "if False:"),
+        (IndexLookupReader._read, "if self._claims.queues:", "if False:"),
     ),
     "table/confirmed-targets": (
         "unique_get_meets_a_node_that_was_deposed_for_the_record",
         "is outdated",
-        (TargetReader.add_targets, "return used", "return tablets"),
+        (IndexLookupReader.add_targets, "return used", "return tablets"),
     ),
     "table/together": (ADDED, "stale entries", (writes._put_record, "pending.update(dict.fromkeys(deleted))", "pass")),
     "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),

@@ -1,4 +1,4 @@
-"""The `targets` of a page: the rows that its values name (`Follow` in messages.py). Pure.
+"""The index lookups of a page, called its `targets`: the rows that its values name (`Follow` in messages.py). Pure.
 
 Invariant: a page has targets only if every node that contributed to it has found a guard unchanged.
 """

@@ -1,4 +1,4 @@
-"""`TargetReader`: reads the rows that the values of a finished page name, so that a client needs no second request.
+"""`IndexLookupReader`: reads the rows that an index page points to (its `targets`), which saves a second request.
 
 Invariant: it never waits. It returns a row only if a READ that arrived now would return it at once, from any shard
 that the node serves. The gate confirms those shards together with the page's. The client reads whatever is left out.
@@ -11,15 +11,15 @@ from typing import cast
 from shardkv.limits import Limits
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.frames import route_of
+from shardkv.wire.index_lookups import fitted, room_in
 from shardkv.wire.messages import Follow, Page, ScanRequest
-from shardkv.wire.targets import fitted, room_in
 from shardkv_node.engine.store import Store
 from shardkv_node.reads.read_gate import ReadGate
 from shardkv_node.reads.row_reads import PAGE_BYTES_MAX
 from shardkv_node.writes.claims.table import ClaimTable
 
 
-class TargetReader:
+class IndexLookupReader:
     """`served`: the tablet of each route that the node serves. `topology`: returns the newest view."""
 
     def __init__(
