@@ -36,7 +36,7 @@ from shardkv_node.shard_changes.part_bounds import Census
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
 from shardkv_node.shard_changes.sampler import Sampler
-from shardkv_node.writes.claims.doubt import ages_in_doubt
+from shardkv_node.writes.claims.in_doubt_locks import ages_in_doubt
 
 log = logging.getLogger(__name__)
 

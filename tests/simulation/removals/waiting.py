@@ -6,7 +6,7 @@ from shardkv.transport import overlap
 from shardkv.transport.open_requests import OpenRequests
 from shardkv_node.transactions.leased_claims import LeasedClaims
 from shardkv_node.writes import write_frames
-from shardkv_node.writes.claims import doubt
+from shardkv_node.writes.claims import in_doubt_locks
 from shardkv_router import scanner
 from shardkv_router.forwarding import Forwarder
 
@@ -47,8 +47,8 @@ WAITING_REMOVALS = {
     ),
     "T32/parked": ("row_of_a_shared_frame_is_for_a_dead_node", MATES, (Forwarder._check, "[*self._parked, ", "[")),
     "T33/skip": (PARTIAL, "other rows", (scanner.Scanner._request_page, "limit=limit", "limit=limit, partial=False")),
-    "T33/hide": (PARTIAL, "other rows", (doubt._remove, "key not in keys", "True")),
-    "T33/name": (PARTIAL, "other keys missing", (doubt.PartialWait._name, "self.problems.append(", "(")),
+    "T33/hide": (PARTIAL, "other rows", (in_doubt_locks._remove, "key not in keys", "True")),
+    "T33/name": (PARTIAL, "other keys missing", (in_doubt_locks.PartialWait._name, "self.problems.append(", "(")),
     "T34/overlap": (
         "most_addresses_lead_to_a_frozen_router",
         NOT_FOUND,

@@ -3,7 +3,8 @@
     queue   the claims on one shard, and the order in which they are granted; no I/O
     index   finds claims by key, with the help of `ranges`
     table   the queues of all shards, on the event loop
-    doubt   lets partial scans skip keys whose commit is undecided
+    in_doubt_locks
+            lets partial scans skip keys whose commit is undecided
 
 Invariants: a claim is granted when no claim that clashes with it is granted or ahead of it; T17, T20 and T28 have the
 exceptions. Claims are only in memory, and end when the node stops serving the shard.
