@@ -1,7 +1,7 @@
 """The hidden rows of transactions, in msgpack, and the slots that they are stored in (engine/writes/hidden_keys.py).
 
     part     [ticket, attempt, home key, shared keys, ranges, expiring keys, [keys, kinds, values, ttl_ms], prepared_ms,
-              notes]
+              tombstones]
     record   [attempt, [first token of a shard, ticket]*, [clock_ms, prepare_ms] or nil]
     count    a number above all slots in use
 
@@ -49,7 +49,7 @@ class StoredPart(msgspec.Struct, array_like=True, gc=False):
     changes: PartRows
     prepared_ms: int = 0
     """The time at which it was stored; 0 from 0.4.0. A move shifts it by its position (`shifted_part`)."""
-    notes: list[bytes] = []
+    tombstones: list[bytes] = []
     """The hidden keys that record its deleted ranges, if the shard has a loss (T56)."""
 
 

@@ -7,6 +7,8 @@
     write_queue   the writes that wait for their group
     committer     forms a group, and has it logged, replicated and applied
     claims        makes writes wait for the transactions that hold their keys
+    loss_tombstones
+                  records the ranges that are deleted after a loss
     sizes         what the committer asks of the keyspaces with a maximum size
     read_only     refuses the writes to a standby, except those of its applier
     lanes         the groups in flight: one, and more only for writes that need a slow follower

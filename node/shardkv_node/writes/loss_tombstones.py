@@ -1,4 +1,4 @@
-"""What a shard with a loss writes beside the delete of a range, so that a restore leaves out its lost keys (F8)."""
+"""The range tombstones that a shard writes after a loss, so that a restore skips the keys deleted since (F8)."""
 
 from collections.abc import Iterable
 
@@ -8,7 +8,7 @@ from shardkv_node.engine.split_merge.deleted_ranges import in_tokens
 from shardkv_node.engine.writes.hidden_keys import deleted_range_key
 
 
-def notes_for(topology: Topology, shard_id: int, deleted: Iterable[Span]) -> list[bytes]:
+def tombstones_for(topology: Topology, shard_id: int, deleted: Iterable[Span]) -> list[bytes]:
     """Return the hidden keys that record these ranges; none unless the shard has a loss."""
     shard = topology.shards.get(shard_id)
     if shard is None or not (term := topology.pending_loss_term(shard)):
@@ -17,5 +17,5 @@ def notes_for(topology: Topology, shard_id: int, deleted: Iterable[Span]) -> lis
     return [*map(deleted_range_key, filter(None, found))]
 
 
-def rows_of_notes(notes: Iterable[bytes]) -> dict[bytes, bytes | None]:
-    return dict.fromkeys(notes, b"\1")
+def tombstone_rows(tombstones: Iterable[bytes]) -> dict[bytes, bytes | None]:
+    return dict.fromkeys(tombstones, b"\1")
