@@ -3,7 +3,7 @@
     service                        passes each request to one of the next files
     locking                        locks the keys of a part, and checks what it has read
     home                           coordinates a commit
-    additions                      lets homes add to one key at the same time
+    commutative_adds               lets homes add to one key at the same time
     appends                        gives the entries of a log their keys
     early_commits                  keeps the keys of a commit locked whose other shards have stored nothing
     parts                          the side of the other shards: PREPARE, FINISH and ASK

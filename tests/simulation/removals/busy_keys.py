@@ -8,7 +8,7 @@ from shardkv.transport.guard import Guard
 from shardkv_node.engine.writes import dedupe
 from shardkv_node.shard_changes import key_groups
 from shardkv_node.transactions import appends, home
-from shardkv_node.transactions.additions import AddingWrite
+from shardkv_node.transactions.commutative_adds import AddingWrite
 from shardkv_node.transactions.locking import Locker
 from shardkv_router.snapshots import Snapshots
 from tests.simulation.removals.commits import _returns

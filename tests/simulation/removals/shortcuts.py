@@ -6,7 +6,7 @@ from shardkv.transactions.marks import AttemptMoment, OldKeys
 from shardkv.transactions.reads import AttemptReads
 from shardkv_node.reads import marks
 from shardkv_node.service import NodeService
-from shardkv_node.transactions import additions, home
+from shardkv_node.transactions import commutative_adds, home
 from shardkv_node.transactions.early_commits import EarlyCommits
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.parts import Parts
@@ -80,7 +80,7 @@ SHORTCUT_REMOVALS = {
         PASSED,
         (Committer.writes_hidden_rows, "write.hidden is not None", "write.hidden"),
     ),
-    "T41/used": (COUNTER, "Additions take turns", _returns(additions.additions_of, "{}")),
+    "T41/used": (COUNTER, "Additions take turns", _returns(commutative_adds.additions_of, "{}")),
     "T41/home": (COUNTER, "Additions conflict", (ClusterBackend.commit, "footprint.home", "None")),
     "T41/sums": (
         "addition_is_overtaken",
@@ -90,9 +90,9 @@ SHORTCUT_REMOVALS = {
     "T41/expired": (
         "counter_expires_with_a_read_row",
         "counter is back",
-        (additions.AddingWrite.complete, "key in self._alive", "False"),
+        (commutative_adds.AddingWrite.complete, "key in self._alive", "False"),
     ),
-    "T41/elsewhere": ("callers_add_to_two_counters", "Additions conflict", _returns(additions.claim_on, None)),
+    "T41/elsewhere": ("callers_add_to_two_counters", "Additions conflict", _returns(commutative_adds.claim_on, None)),
     "T41/closed": (*OVERTAKES, (Home._prepare, "if only_checks:", "if False:")),
     "T41/not-early": (
         "addition_follows_an_early_commit",
