@@ -5,7 +5,7 @@
     home                           coordinates a commit
     commutative_adds               lets homes add to one key at the same time
     appends                        gives the entries of a log their keys
-    early_commits                  keeps the keys of a commit locked whose other shards have stored nothing
+    early_lock_release             keeps the keys of a commit locked whose other shards have stored nothing
     parts                          the side of the other shards: PREPARE, FINISH and ASK
     shards, stored                 the unfinished transactions of a shard, in memory and in its hidden rows
     leased_claims, reserved_reads  the checks and reservations of clients

@@ -7,7 +7,7 @@ from shardkv.transactions.reads import AttemptReads
 from shardkv_node.reads import marks
 from shardkv_node.service import NodeService
 from shardkv_node.transactions import commutative_adds, home
-from shardkv_node.transactions.early_commits import EarlyCommits
+from shardkv_node.transactions.early_lock_release import EarlyCommits
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.parts import Parts
 from shardkv_node.writes.committer import Committer
