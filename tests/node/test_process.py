@@ -177,13 +177,13 @@ async def test_a_node_that_ends_with_an_error_answers_nothing_from_its_closed_st
 async def test_a_put_that_finds_the_store_poisoned_gets_an_error_that_is_retried(tmp_path: Path) -> None:
     async with node_world(tmp_path) as world:
         await world.serving()
-        submit = world.node._service._writing.submit
+        submit = world.node._service._submitter.submit
 
         def poison_and_submit(writes):
             world.node._store.health.poison(StorageError("A sync failed."))
             submit(writes)
 
-        world.node._service._writing.submit = poison_and_submit
+        world.node._service._submitter.submit = poison_and_submit
         assert isinstance(error_of(await world.ask(put(b"k"))), OutcomeUnknown)
         with pytest.raises(StorePoisoned):
             await world.running

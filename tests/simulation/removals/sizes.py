@@ -9,7 +9,7 @@ from shardkv_node.sizes.keyspace import KeyspaceSize
 from shardkv_node.sizes.service import SizeService
 from shardkv_node.sizes.shard import ShardSize
 from shardkv_node.transactions.home import Home
-from shardkv_node.writes.write_frames import Writing
+from shardkv_node.writes.write_frames import WriteSubmitter
 from tests.simulation.checks.invariants import FINDING
 
 EVICTED = "Keys were evicted"
@@ -86,7 +86,7 @@ SIZE_REMOVALS = {
     "Z10/recorded": (
         "late_copy_of_a_refused_write_finds_room",
         "was applied after its refusal",
-        (Writing.submit, "not (frame.again and self._committer.sized)", "True"),
+        (WriteSubmitter.submit, "not (frame.again and self._committer.sized)", "True"),
     ),
     "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "not item.has_fresh_sizes", "False")),
     "Z9/own-parts": (PARTS, "there is room", (KeyspaceSize._keep_exchanging, "gather(*commits)", "gather()")),

@@ -62,7 +62,7 @@ WAITING_REMOVALS = {
     "O10/direct": (
         "put_beside_bulk_writers_on_replicas",
         BEHIND_BULK,
-        (write_frames.Writing.submit, "elif connection.is_bulk or", "elif False and"),
+        (write_frames.WriteSubmitter.submit, "elif connection.is_bulk or", "elif False and"),
     ),
     "O10/routed": ("put_beside_bulk_writers_through_a_router", BEHIND_BULK, (Forwarder.place, " | WANT_TURN", "")),
 }
