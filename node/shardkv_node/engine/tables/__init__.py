@@ -5,7 +5,7 @@
                                   its parts
     raw, parsed_rows              memory and rows, as the kernels handle them
     writer, output, merger        write one table; write all tables of a job; merge their rows
-    known_blocks                  lets a compaction copy large blocks instead of compressing them again
+    block_reuse                   lets a compaction copy large blocks instead of compressing them again
     reader, table_index, sketch, outline
                                   `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones without a head

@@ -12,7 +12,7 @@ BYTES_MAX = 32 * 1024 * 1024
 """Beyond this, the oldest are forgotten: their rows were replaced, or have joined other blocks."""
 
 
-class KnownBlocks:
+class ReusableBlocks:
     """The large blocks of one codec that a job has read, and not written yet."""
 
     def __init__(self, codec: int) -> None:
