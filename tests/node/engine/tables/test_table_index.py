@@ -11,7 +11,7 @@ from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
-from shardkv_node.engine.tables.outline import Outline
+from shardkv_node.engine.tables.partition_directory import PartitionDirectory
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, BYTES_READ
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
@@ -37,34 +37,38 @@ def table_of(rows, cache=None, **settings):
     return SSTable.open(vfs, PATH, meta, cache), OpenFiles(vfs)
 
 
-def first_outline(table):
+def first_directory(table):
     partition, block, body = table.index.read(0)
-    return partition, Outline(PATH, partition.offsets[-1] + partition.sizes[-1], block, body, partition)
+    return partition, PartitionDirectory(PATH, partition.offsets[-1] + partition.sizes[-1], block, body, partition)
 
 
 @pytest.mark.parametrize("blocks", [1, 15, 16, 32, 33, 63, 64, 256])
 @pytest.mark.parametrize(("key_bytes", "bits"), [(8, 64), (254, 10), (8, 0)])
-def test_an_outline_gives_the_answers_of_the_whole_block(blocks, key_bytes, bits):
+def test_a_directory_gives_the_answers_of_the_whole_block(blocks, key_bytes, bits):
     chance = random.Random(blocks)
     rows = {bytes(key_bytes) + chance.randbytes(chance.randrange(1, 5)): bytes(300) for _ in range(blocks)}
     table, file = table_of(rows, filter_bits_per_key=bits, codec=1)
-    partition, outline = first_outline(table)
+    partition, directory = first_directory(table)
     entries = list(zip(partition.offsets, partition.sizes, partition.checksums, partition.widths, strict=True))
-    assert [outline.block_of(file, key) for key in partition.last_keys] == entries
-    assert [outline.block_of(file, key + b"\0") for key in partition.last_keys[:-1]] == entries[1:]
-    assert outline.filter(file) == partition.filter
+    assert [directory.block_of(file, key) for key in partition.last_keys] == entries
+    assert [directory.block_of(file, key + b"\0") for key in partition.last_keys[:-1]] == entries[1:]
+    assert directory.filter(file) == partition.filter
     for high in (0, 2**32 - 1, *(chance.getrandbits(32) for _ in range(20))):
-        assert outline.filter_word(file, high) == partition.filter[high * len(partition.filter) >> 32]
+        assert directory.filter_word(file, high) == partition.filter[high * len(partition.filter) >> 32]
 
 
 @pytest.mark.parametrize("filter_format", [old_filters], indirect=True)
-def test_damage_after_the_outline_was_computed_is_reported():
+def test_damage_after_the_directory_was_computed_is_reported():
     table, file = table_of(ROWS)
-    outline = first_outline(table)[1]
+    directory = first_directory(table)[1]
     damaged = SimpleNamespace(
         read=lambda path, at, size: bytes([file.read(path, at, 1)[0] ^ 1]) + file.read(path, at + 1, size - 1)
     )
-    for read in (outline.filter, lambda file: outline.filter_word(file, 7), lambda file: outline.block_of(file, b"0")):
+    for read in (
+        directory.filter,
+        lambda file: directory.filter_word(file, 7),
+        lambda file: directory.block_of(file, b"0"),
+    ):
         with pytest.raises(Corruption, match="checksum"):
             read(damaged)
 

@@ -1,6 +1,6 @@
-"""The outline of a partition block: enough to use a small piece of the block without decoding the rest.
+"""The directory of a partition block: enough to use a small piece of the block without decoding the rest.
 
-Decoding a whole partition block costs several times as much as a get. Its outline takes a fiftieth of the memory, and
+Decoding a whole partition block costs several times as much as a get. Its directory takes a fiftieth of the memory, and
 has the positions and checksums of its pieces: the index, and the pages of a filter of format 1. It is computed
 from a block of table format 2 that passed its check, and is never stored.
 
@@ -22,8 +22,8 @@ SECTION_BLOCKS = 32
 """A search of the index decodes the entries of this many data blocks."""
 PAGE_BYTES = 1024
 """A test of the filter reads this much of it."""
-OUTLINE_BYTES = 900
-"""Memory of an outline."""
+DIRECTORY_BYTES = 900
+"""Memory of a directory."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_keys = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -33,8 +33,8 @@ _U32S = [struct.Struct(f"<{count}I") for count in range(SECTION_BLOCKS + 1)]
 _ARRAY_HEADS = [b"\xdc" + count.to_bytes(2, "big") for count in range(SECTION_BLOCKS + 1)]
 
 
-class Outline:
-    """The outline of the partition block at `offset` of `path`. Positions are counted from the start of its body."""
+class PartitionDirectory:
+    """The directory of the partition block at `offset` of `path`. Positions are counted from the start of its body."""
 
     __slots__ = (
         "_blocks",
