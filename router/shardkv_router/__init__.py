@@ -11,7 +11,7 @@
     claims, snapshots, watching      the router's part in transactions, snapshots and watches
     pins, dividing                   where a snapshot is read; the partitions of a range
     node_calls, retry                the channels to the nodes, and when a request is retried
-    cut_off                          sends clients to other routers once this one has lost the cluster
+    isolation_detector               sends clients to other routers once this one has lost the cluster
     write_ids                        make the retry of a write safe if its client sent no id
     presence                         when the writes of such a client are dropped, after it has disconnected
     key_counts, refreshed, slow_requests, hot_keys, old_access_log

@@ -12,7 +12,7 @@ from shardkv_node.replication.core import shipping
 from shardkv_node.replication.core.membership import Membership
 from shardkv_node.replication.host import NodeHost
 from shardkv_node.sizes.keyspace import KeyspaceSize
-from shardkv_router.cut_off import CutOffWatch
+from shardkv_router.isolation_detector import IsolationDetector
 from shardkv_router.new_keyspaces import NewKeyspaces
 from shardkv_router.node_calls import NodeLinks
 from shardkv_router.protocols.text_connection import TextConnection
@@ -69,12 +69,16 @@ OUTAGE_REMOVALS = {
         "strays",
         (ClusterBond.check, "clusters == {found}", "clusters - {None} == {found}"),
     ),
-    "cut-off/closes": (_CUT_OFF, "stays", (CutOffWatch._send_clients_away, "if not self.has_alternative:", "if True:")),
-    "cut-off/late-hello": (_CUT_OFF, "stays", (CutOffWatch._look_for_alternative, "HELLO_DELAY_S", "0.0")),
+    "cut-off/closes": (
+        _CUT_OFF,
+        "stays",
+        (IsolationDetector._send_clients_away, "if not self.has_alternative:", "if True:"),
+    ),
+    "cut-off/late-hello": (_CUT_OFF, "stays", (IsolationDetector._look_for_alternative, "HELLO_DELAY_S", "0.0")),
     "cut-off/no-alternative": (
         _ALL_ALIKE,
         "sent away",
-        (CutOffWatch._send_clients_away, "self.has_alternative", "self._links.cut_off"),
+        (IsolationDetector._send_clients_away, "self.has_alternative", "self._links.cut_off"),
     ),
     "cut-off/hurried-asyncio": (_SILENT, "locked out", (AsyncTransport._identity, "=True", "=False")),
     "cut-off/hurried": (_SILENT, "locked out", (_Search._attempt, "HURRIED_S", "0.0")),
@@ -84,11 +88,11 @@ OUTAGE_REMOVALS = {
         "The router says",
         (NodeLinks._remedy, "if not self.has_metadata():", "if False:"),
     ),
-    "cut-off/stuck": (_OLD_CLIENTS, "old client stays", (CutOffWatch._waits_in_vain, "STUCK_S,", "100,")),
+    "cut-off/stuck": (_OLD_CLIENTS, "old client stays", (IsolationDetector._waits_in_vain, "STUCK_S,", "100,")),
     "cut-off/watches": (
         _OLD_CLIENTS,
         "watch of an old client",
-        (CutOffWatch._waits_in_vain, "connection.has_watched", "False"),
+        (IsolationDetector._waits_in_vain, "connection.has_watched", "False"),
     ),
     "cut-off/redis": (_ONE_ADDRESS, "stays connected", (TextConnection.send_away, "= True", "= False")),
     "cut-off/refusal": (
@@ -99,7 +103,7 @@ OUTAGE_REMOVALS = {
     "cut-off/all-alike": (
         "routers_stay_ready_if_none_is_better_off",
         "No router is ready",
-        (CutOffWatch._may_serve, '"cut_off"', '"other"'),
+        (IsolationDetector._may_serve, '"cut_off"', '"other"'),
     ),
     "keyspace/new": (
         "keyspace_is_used_at_once",

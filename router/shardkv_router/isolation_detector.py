@@ -1,4 +1,4 @@
-"""`CutOffWatch`: finds out that the router has lost the metadata and most nodes, and sends clients to other routers.
+"""`IsolationDetector`: detects that the router has lost the metadata and most nodes, and sends clients elsewhere.
 
 The cluster may just as well be down, and the shards that the router still reaches may be all that is left. So it
 refuses nobody, and does nothing unless another router may be better off.
@@ -63,7 +63,7 @@ class _Metrics(msgspec.Struct):
     details: dict[str, Any] = {}
 
 
-class CutOffWatch:
+class IsolationDetector:
     """Sets `has_metadata` and `cut_off` of the router's `NodeLinks`.
 
     `end_subscriptions`: disconnects the Redis subscribers that get no messages here.
