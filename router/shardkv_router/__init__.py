@@ -9,7 +9,7 @@
     scanner, ranges                  the pages of a scan; counts and deletes of ranges
     page_room                        memory for the pages that nodes send
     claims, snapshots, watching      the router's part in transactions, snapshots and watches
-    pins, dividing                   where a snapshot is read; the partitions of a range
+    pins, range_partitions           where a snapshot is read; the partitions of a range
     node_calls, retry                the channels to the nodes, and when a request is retried
     isolation_detector               sends clients to other routers once this one has lost the cluster
     write_ids                        make the retry of a write safe if its client sent no id
