@@ -6,6 +6,7 @@
     forwarding, client_request       reads and writes, until each row is answered
     combining                        joins the requests of several connections
     bulk_writes, bulk_window         limit the bulk writes to each node
+    read_credits                     limits the reads of one client that are in flight to a slow node
     scanner, ranges                  the pages of a scan; counts and deletes of ranges
     page_room                        memory for the pages that nodes send
     claims, snapshots, watching      the router's part in transactions, snapshots and watches

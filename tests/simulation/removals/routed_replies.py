@@ -4,8 +4,8 @@ from shardkv.transport.open_requests import OpenRequests
 from shardkv_router.client_request import ClientRequest
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeCalls
-from shardkv_router.owed_reads import OwedReads
 from shardkv_router.page_room import PageRoom
+from shardkv_router.read_credits import ReadCredits
 
 SLOW_LINK = "A slow link ends calls"
 
@@ -18,7 +18,7 @@ ROUTED_REPLY_REMOVALS = {
     "O13/nodes": (
         "client_requests_more_than_it_may_leave_unread",
         "for one client",
-        (OwedReads.is_full, "return node in debts", "return False and node in debts"),
+        (ReadCredits.is_full, "return node in debts", "return False and node in debts"),
     ),
     "O13/sent": (
         "gets_of_one_frame_pass_a_frozen_node_through_a_router",
@@ -38,7 +38,7 @@ ROUTED_REPLY_REMOVALS = {
     "O16/owed": (
         "stream_of_gets_crosses_a_slow_link_behind_a_router",
         SLOW_LINK,
-        (Forwarder._check_owed, "_pause_timeouts(debt, debt.waiting, now)", "pass"),
+        (Forwarder._check_credits, "_pause_timeouts(pending, pending.waiting, now)", "pass"),
     ),
     "O16/pages": (
         "scans_cross_a_slow_link_behind_a_router",
