@@ -5,7 +5,7 @@ from typing import cast
 
 from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.messages import Context
-from shardkv_router.presence import Presence
+from shardkv_router.client_liveness import ClientLiveness
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.steps import Steps
@@ -20,9 +20,9 @@ class Errand(TextConnection):
     """
 
     def __init__(
-        self, login: PeerLogin, backend: ProtocolBackend, contexts: dict[int, Context], presence: Presence
+        self, login: PeerLogin, backend: ProtocolBackend, contexts: dict[int, Context], liveness: ClientLiveness
     ) -> None:
-        session = SimpleNamespace(name="errand", contexts=contexts, presence=presence)
+        session = SimpleNamespace(name="errand", contexts=contexts, liveness=liveness)
         super().__init__(login.server, backend, cast(TextSession, session))
         self.handshake = login.peer
         self._at_end = True

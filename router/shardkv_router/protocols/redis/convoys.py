@@ -39,7 +39,7 @@ from shardkv.errors import (
 )
 from shardkv.transport.server import internal_error
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
-from shardkv_router.presence import SharedPresence, was_abandoned
+from shardkv_router.client_liveness import SharedLiveness, was_abandoned
 from shardkv_router.protocols.errand import Errand
 from shardkv_router.protocols.redis.database import CONTEXTS, Database
 from shardkv_router.protocols.redis.draft import Draft
@@ -200,11 +200,11 @@ def _unmix(db: Database, hottest: tuple[int, bytes]) -> None:
 
 def _start_next(db: Database, name: _ConvoyName, turns: int = 0) -> None:
     """`db`: that of the first waiting member. It runs no other command meanwhile, so its login stays."""
-    presence = SharedPresence()
-    Errand(db.login, db.backend, CONTEXTS, presence).start(_serve(db, name, turns, presence))
+    liveness = SharedLiveness()
+    Errand(db.login, db.backend, CONTEXTS, liveness).start(_serve(db, name, turns, liveness))
 
 
-def _serve(db: Database, name: _ConvoyName, turns: int, presence: SharedPresence) -> Steps[bytes]:
+def _serve(db: Database, name: _ConvoyName, turns: int, liveness: SharedLiveness) -> Steps[bytes]:
     """Commit the work of the members that wait, and pass the convoy on to those that came in the meantime.
 
     `turns`: how many members commit one by one, because of a watch, before sharing is tried again.
@@ -213,7 +213,7 @@ def _serve(db: Database, name: _ConvoyName, turns: int, presence: SharedPresence
     yield from let_others_run(None)  # those of this tick join
     members = waiting[: 1 if turns else MEMBERS_MAX]
     del waiting[: len(members)]
-    presence.members = [member.work.db.presence for member in members]
+    liveness.members = [member.work.db.liveness for member in members]
     turns = max(0, turns - 1)
     has_draft, rows = False, dict[bytes, Any]()
     named = {key for member in members for key in (*member.work.reads, *member.work.writes)}
@@ -261,9 +261,9 @@ def _serve(db: Database, name: _ConvoyName, turns: int, presence: SharedPresence
                 member.met_outage = is_outage
             members += waiting
             waiting.clear()
-    if presence.met_outage:
+    if liveness.met_outage:
         for member in (*members, *waiting):
-            member.work.db.presence.met_outage = True
+            member.work.db.liveness.met_outage = True
     for member in members:
         member.ended.set()
     if waiting:

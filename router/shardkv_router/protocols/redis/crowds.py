@@ -25,7 +25,7 @@ from shardkv.wire.checks import PUT
 from shardkv.wire.clients import ClientLabel, OpenCall
 from shardkv.wire.frames import Read, Refused, Request, Values, Write, Written
 from shardkv.wire.hello import Identity
-from shardkv_router.presence import Presence, PresenceSource
+from shardkv_router.client_liveness import ClientLiveness, LivenessSource
 from shardkv_router.protocols.redis.database import CONTEXTS
 from shardkv_router.protocols.redis.parser import lone_command
 from shardkv_router.protocols.redis.replies import encode_values
@@ -44,7 +44,7 @@ _IN_CROWD = done(b"")
 """Stands for the command of a connection. It is never run."""
 
 
-class Crowd(ServerConnection, PresenceSource):
+class Crowd(ServerConnection, LivenessSource):
     """The connection that the service sees in place of its members. The server does not list it."""
 
     peer_retries = False
@@ -113,9 +113,9 @@ class Crowd(ServerConnection, PresenceSource):
         _, parts = view.by_owner([call[2] for call in calls])
         return [[*map(calls.__getitem__, places)] for _, places in parts.values()]
 
-    def presences(self, request_id: int, places: Sequence[int]) -> list[tuple[Presence, Sequence[int]]]:
+    def liveness_of(self, request_id: int, places: Sequence[int]) -> list[tuple[ClientLiveness, Sequence[int]]]:
         calls = self._open[request_id][0] if request_id in self._open else []
-        return [(call[0].presence, [place]) for place in places if calls and (call := calls[place]) is not None]
+        return [(call[0].liveness, [place]) for place in places if calls and (call := calls[place]) is not None]
 
     def renew_deadline(self, request: Request, timeout_s: float) -> float | None:
         calls = self._open[request.id][0] if request.id in self._open else []
@@ -225,8 +225,8 @@ class RedisConnection(TextConnection):
     def leave_with(self, reply: bytes) -> None:
         """Send the reply to its command in a crowd."""
         self._command, transport = None, self._transport
-        if self._session.presence.met_outage:
-            self._session.presence.end_command()
+        if self._session.liveness.met_outage:
+            self._session.liveness.end_command()
         if transport is None or transport.is_closing():
             return
         if self._crowd is None or self._at_end or self._is_leaving or len(reply) > SMALL_REPLY_BYTES:
@@ -240,7 +240,7 @@ class RedisConnection(TextConnection):
     def leave_after(self, error: ShardKVError, command: bytes) -> None:
         """Handle the failure of its command in a crowd."""
         self._crowd = None
-        self._session.has_quit |= self._session.presence.is_abandoned
+        self._session.has_quit |= self._session.liveness.is_abandoned
         must_wait = is_behind(error) and not self.may_have_left
         if not must_wait and not isinstance(
             error, RequestError | AuthError | KeyspaceFull | ReadOnly

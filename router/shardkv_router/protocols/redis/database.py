@@ -16,7 +16,7 @@ from shardkv.errors import BatchTooLarge, ShardKVError, UnknownKeyspace
 from shardkv.limits import Limits, for_redis_transactions
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Request, Write, refused
 from shardkv.wire.messages import LARGE_COMMITS, Context, Op
-from shardkv_router.presence import Presence
+from shardkv_router.client_liveness import ClientLiveness
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
 from shardkv_router.protocols.redis.server import RedisServer
@@ -33,7 +33,7 @@ class Database:
     """Sends frames to the keyspace of one database. Its number is their `ctx`."""
 
     def __init__(
-        self, server: RedisServer, limits: Limits, login: PeerLogin, number: int, presence: Presence | None = None
+        self, server: RedisServer, limits: Limits, login: PeerLogin, number: int, liveness: ClientLiveness | None = None
     ) -> None:
         self.server = server
         self.backend = server.backend
@@ -41,13 +41,13 @@ class Database:
         self.request_keys_max = limits.operations_max
         """The keys of one read, also where `limits` allow a transaction more."""
         self.login = login
-        self.presence = presence or Presence()
+        self.liveness = liveness or ClientLiveness()
         self.number = number
         self.keyspace = CONTEXTS[number].keyspace
 
     def other(self, number: int) -> Database:
         """Return another database for the same connection."""
-        return Database(self.server, self.limits, self.login, number, self.presence)
+        return Database(self.server, self.limits, self.login, number, self.liveness)
 
     def for_transaction(self, keys: int) -> Database:
         """Return this database with the limits for a transaction on this many keys. Raises BatchTooLarge."""

@@ -1,4 +1,4 @@
-"""`Presence`: whether a Redis or JSON client still waits for its command, and whether an outage has delayed that.
+"""`ClientLiveness`: whether a Redis or JSON client still waits for its command, and whether an outage has delayed that.
 
 Such a client sends no write ids. When it times out in an outage, it disconnects and sends the command again. If the
 router kept each copy until the shard is back, it would apply them all.
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from shardkv.errors import ShardKVError, ShardUnavailable
 
 
-class Presence:
+class ClientLiveness:
     """The state of one connection."""
 
     __slots__ = ("has_left", "met_outage")
@@ -33,24 +33,24 @@ class Presence:
         self.met_outage &= self.has_left
 
 
-class SharedPresence(Presence):
+class SharedLiveness(ClientLiveness):
     """That of work which is done for several connections. It is abandoned as soon as one of them is."""
 
     __slots__ = ("members",)
 
     def __init__(self) -> None:
         super().__init__()
-        self.members: list[Presence] = []
+        self.members: list[ClientLiveness] = []
 
     @property
     def is_abandoned(self) -> bool:
         return any(each.has_left and (each.met_outage or self.met_outage) for each in self.members)
 
 
-class PresenceSource:
+class LivenessSource:
     """A connection whose rows come from such clients."""
 
-    def presences(self, request_id: int, places: Sequence[int]) -> list[tuple[Presence, Sequence[int]]]:
+    def liveness_of(self, request_id: int, places: Sequence[int]) -> list[tuple[ClientLiveness, Sequence[int]]]:
         """Group these rows of an open frame by their client."""
         raise NotImplementedError
 
