@@ -15,7 +15,7 @@
     isolation_detector               sends clients to other routers once this one has lost the cluster
     write_ids                        make the retry of a write safe if its client sent no id
     client_liveness                  when the writes of such a client are dropped, after it has disconnected
-    key_counts, refreshed, slow_requests, hot_keys, old_access_log
+    key_counts, cached_value, slow_requests, hot_keys, old_access_log
                                      figures for monitoring
     clients                          lists and disconnects the clients of all servers
     protocols                        Redis and JSON lines

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import Count, CountSoFar, ScanRequest
+from shardkv_router.cached_value import CachedValue
 from shardkv_router.page_room import PAGE_ROOM
 from shardkv_router.ranges import Ranges
-from shardkv_router.refreshed import Refreshed
 from shardkv_router.scanner import Scanner
 
 PAUSE_FACTOR = 50
@@ -37,12 +37,12 @@ class KeyCounts:
         self._scanner = scanner
         self._topology = topology
         self._timeout_s = timeout_s
-        self._counts: dict[str, Refreshed[KeyCount]] = {}
+        self._counts: dict[str, CachedValue[KeyCount]] = {}
 
-    def of(self, keyspace: str) -> Refreshed[KeyCount]:
+    def of(self, keyspace: str) -> CachedValue[KeyCount]:
         """Return the count of a keyspace. During the first one, it has the keys counted so far."""
         if keyspace not in self._counts:
-            self._counts[keyspace] = Refreshed(partial(self._count, keyspace), KeyCount(), _pause_s)
+            self._counts[keyspace] = CachedValue(partial(self._count, keyspace), KeyCount(), _pause_s)
         return self._counts[keyspace]
 
     async def _count(self, keyspace: str) -> KeyCount:

@@ -15,7 +15,7 @@ from shardkv.errors import ShardUnavailable
 from shardkv.limits import Limits
 from shardkv.transport.server import Server
 from shardkv.wire.hello import Identity
-from shardkv_router import refreshed
+from shardkv_router import cached_value
 from shardkv_router.protocols.recognizer import Recognizer
 from tests.bench.cluster_servers import _running
 from tests.router.protocols.backend import redis_server
@@ -122,7 +122,7 @@ async def test_idle_text_connections_stay_open(limits, requires_users, stays):
 
 
 async def test_a_slow_or_failed_computation_leaves_the_previous_value(monkeypatch):
-    monkeypatch.setattr(refreshed, "WAIT_S", 0.001)
+    monkeypatch.setattr(cached_value, "WAIT_S", 0.001)
     results = asyncio.Queue()
 
     async def compute():
@@ -130,7 +130,7 @@ async def test_a_slow_or_failed_computation_leaves_the_previous_value(monkeypatc
             raise result
         return result
 
-    value = refreshed.Refreshed(compute, 0, lambda _: 1000)
+    value = cached_value.CachedValue(compute, 0, lambda _: 1000)
     assert await value.recent() == 0
     for result in (1, 2, ShardUnavailable("Down.")):
         results.put_nowait(result)

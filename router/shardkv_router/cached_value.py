@@ -1,4 +1,4 @@
-"""`Refreshed`: a value that is expensive to compute, for callers that must not wait long."""
+"""`CachedValue`: a value that is expensive to compute, for callers that must not wait long."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -10,7 +10,7 @@ WAIT_S = 0.25
 RETRY_S = 5.0
 
 
-class Refreshed[T]:
+class CachedValue[T]:
     """Computes a value on demand, one computation at a time, and pauses after each for `pause_s(its duration)`."""
 
     def __init__(self, compute: Callable[[], Awaitable[T]], initial: T, pause_s: Callable[[float], float]) -> None:
