@@ -1,7 +1,7 @@
 """Convoys: writers of a key that is in use on this router wait, and all that have waited run as one transaction.
 
 So they share a read and a commit instead of conflicting. They run one after another on one draft, in the order of their
-arrival. An `Errand` sends the frames, so no member depends on the connection of another.
+arrival. A `DetachedSession` sends the frames, so no member depends on the connection of another.
 
 A shared commit has only the last value of each key, so the nodes refuse it if a watch records one of them (W32 in
 WATCH.md). The members then take turns, with a commit each.
@@ -40,7 +40,7 @@ from shardkv.errors import (
 from shardkv.transport.server import internal_error
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
 from shardkv_router.client_liveness import SharedLiveness, was_abandoned
-from shardkv_router.protocols.errand import Errand
+from shardkv_router.protocols.detached_session import DetachedSession
 from shardkv_router.protocols.redis.database import CONTEXTS, Database
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.replies import RedisError
@@ -201,7 +201,7 @@ def _unmix(db: Database, hottest: tuple[int, bytes]) -> None:
 def _start_next(db: Database, name: _ConvoyName, turns: int = 0) -> None:
     """`db`: that of the first waiting member. It runs no other command meanwhile, so its login stays."""
     liveness = SharedLiveness()
-    Errand(db.login, db.backend, CONTEXTS, liveness).start(_serve(db, name, turns, liveness))
+    DetachedSession(db.login, db.backend, CONTEXTS, liveness).start(_serve(db, name, turns, liveness))
 
 
 def _serve(db: Database, name: _ConvoyName, turns: int, liveness: SharedLiveness) -> Steps[bytes]:

@@ -1,4 +1,4 @@
-"""`Errand`: runs a command in the name of a peer, but apart from its connection. For work that others depend on."""
+"""`DetachedSession`: runs a command for a peer, but apart from its connection, since others depend on the result."""
 
 from types import SimpleNamespace
 from typing import cast
@@ -12,7 +12,7 @@ from shardkv_router.protocols.steps import Steps
 from shardkv_router.protocols.text_connection import TextConnection, TextSession
 
 
-class Errand(TextConnection):
+class DetachedSession(TextConnection):
     """A connection without a socket. Its frames pass the guard with the rights that the peer has at each moment.
 
     The server does not list it. The connections that wait for it stand for it in the load, and keep a router that
@@ -22,7 +22,7 @@ class Errand(TextConnection):
     def __init__(
         self, login: PeerLogin, backend: ProtocolBackend, contexts: dict[int, Context], liveness: ClientLiveness
     ) -> None:
-        session = SimpleNamespace(name="errand", contexts=contexts, liveness=liveness)
+        session = SimpleNamespace(name="detached", contexts=contexts, liveness=liveness)
         super().__init__(login.server, backend, cast(TextSession, session))
         self.handshake = login.peer
         self._at_end = True
