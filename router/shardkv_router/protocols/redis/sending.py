@@ -11,7 +11,7 @@ from shardkv.wire.messages import Page, ScanRequest
 from shardkv.wire.transactions import Claimed, ClaimedRows, ClaimKind, ClaimRequest
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.steps import Steps
-from shardkv_router.protocols.transacting import answer_in, frame_for, run_steps
+from shardkv_router.protocols.transaction_steps import answer_in, frame_for, run_steps
 
 
 class KeysWatched(Exception):
