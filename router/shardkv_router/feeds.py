@@ -1,6 +1,6 @@
 """`Feed`: a watch that the router itself runs, on behalf of its Redis subscribers.
 
-It follows the same `WatchPlan` as a client, and hands the calls to `Watching` as if it were a connection.
+It follows the same `WatchPlan` as a client, and hands the calls to `WatchForwarder` as if it were a connection.
 
 Invariant: it reports each write after its start once and in the order of its key, or ends with an error.
 """
@@ -23,7 +23,7 @@ from shardkv.wire.frames import Call, RawAnswer, Reply
 from shardkv.wire.messages import Op, raw
 from shardkv.wire.spans import Span
 from shardkv.wire.watch import WatchPart
-from shardkv_router.watching import Watching
+from shardkv_router.watching import WatchForwarder
 
 KEEP_MS = 60_000
 """A feed never waits for its subscribers, so it falls behind only while it cannot reach a node."""
@@ -37,7 +37,7 @@ class Feed:
 
     def __init__(
         self,
-        watching: Watching,
+        watching: WatchForwarder,
         topology: Callable[[], Topology],
         keyspace: str,
         span: Span,
@@ -126,7 +126,8 @@ class Feed:
             self.close()
             self._on_end(plan.error)
 
-    # What `Watching` uses of a connection. It may answer inside `handle`, so each outcome waits for the next tick.
+    # What `WatchForwarder` uses of a connection. It may answer inside `handle`, so each outcome waits for the next
+    # tick.
 
     def reply(self, request_id: int, payload: Any) -> None:
         self._loop.call_soon(self._take, request_id, RawAnswer(request_id, 0, raw(payload)))

@@ -74,7 +74,7 @@ class _Forwarded:
         self.calls.reply(self.connection, self.call.id, reply)
 
 
-class Watching:
+class WatchForwarder:
     """The watches of one router. `check_rights` raises an error if a peer may not make a call."""
 
     def __init__(self, links: NodeLinks, limits: Limits) -> None:
