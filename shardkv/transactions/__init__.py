@@ -8,7 +8,8 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     arguments                  converts what the function passes and gets
     retries, reports           the attempts of one call, and what a program learns of them
     attempt                    the operations of one run of the function
-    overlaps, past_writes      what calls see of each other, if tasks or threads share an attempt
+    concurrent_calls, past_writes
+                               what calls see of each other, if tasks or threads share an attempt
     footprint, buffered_write  what an attempt has read and written, and its limits
     logs                       the entries that it appends
     backend                    what an attempt needs from a store
@@ -24,5 +25,5 @@ Invariants: the function sees one moment, even in an attempt that fails. An atte
 raises, whatever the function did with the error.
 
 A new operation goes into attempt.py and aio.py. Test it in tests/shardkv/transactions/, and add it to
-tests/model/transaction_operations.py and to the calls of tests/shardkv/transactions/test_overlaps.py.
+tests/model/transaction_operations.py and to the calls of tests/shardkv/transactions/test_concurrent_calls.py.
 """

@@ -48,7 +48,7 @@ class Awaits:
 
     @cached_property
     def turn(self) -> AbstractAsyncContextManager[None]:
-        """Held by a write of a layer; see overlaps.py."""
+        """Held by a write of a layer; see concurrent_calls.py."""
         return self.semaphore(1)
 
     def add(self, call: Coroutine[Any, Any, Any], *, writes: bool) -> None:

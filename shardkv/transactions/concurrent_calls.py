@@ -108,12 +108,12 @@ class FrozenView(BufferView):
         self.writes = view.writes if isinstance(view, FrozenView) else attempt.writes_now()
 
 
-class Overtaken(Exception):
+class LocalConflict(Exception):
     """Another call has written a key that this call has read, so this call must start again."""
 
 
 class GuardedView(BufferView):
-    """The buffer for one run of a call that reads single keys, and then writes. Reads and writes raise `Overtaken`.
+    """The buffer for one run of a call that reads single keys, and then writes. Reads and writes raise `LocalConflict`.
 
     Requires that the call makes its writes in one step. An earlier write stays if the call starts again.
     """
@@ -146,7 +146,7 @@ class GuardedView(BufferView):
         if self._write_count == self._attempt.write_count:
             return  # as usual, no other call has written
         if any(self.writes.get(key) != seen for key, seen in self._seen.items()):
-            raise Overtaken
+            raise LocalConflict
 
 
 class StagedView(BufferView):
