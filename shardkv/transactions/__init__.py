@@ -17,7 +17,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     marks, reserved_rows, pinned_rows
                                three ways to read without checking again (T22, T23, T24)
     unfinished, inner_writes   catch common mistakes in a function
-    stranded                   reports the conflict of a block that cannot repeat
+    generator_retry_check      reports the conflict of a block that cannot repeat
 
 An operation is a generator, `TransactionSteps`: it yields requests, and gets their answers or errors from a driver.
 

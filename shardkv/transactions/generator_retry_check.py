@@ -22,7 +22,7 @@ _AFTER_YIELD = 1
 """The instruction RESUME says whether it follows a `yield`, or an `await`."""
 
 
-def will_be_stranded() -> bool:
+def would_yield_again() -> bool:
     """Return whether the block that is being entered will yield to a context manager that is already ending."""
     block = inspect.currentframe()
     while block is not None and block.f_globals.get("__name__", "").startswith("shardkv."):
@@ -49,7 +49,7 @@ def _leads_to_yield(code: CodeType, start: int) -> bool:
     return False
 
 
-def is_stranded(repetition: Attempt, closing: GeneratorExit) -> bool:
+def is_closed_before_retry(repetition: Attempt, closing: GeneratorExit) -> bool:
     """Return whether a generator is closed because its user cannot run this attempt, rather than stopping early."""
     if repetition.has_ended:
         return False
