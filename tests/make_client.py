@@ -77,7 +77,7 @@ CHANGES = [
     (r"\bqueue_timeout: [^=\n]*= (\.\.\.|None),", r"connections_max: int | None = \1,"),
     (r'option\("connections_max"\)', 'option("connections_max", connections_max)'),
     (r"\b_awaits\.turn\b", "_step_lock"),
-    (r"\btx\._awaits\.semaphore\(1\)", "threading.Lock()"),
+    (r"\btx\._unawaited\.semaphore\(1\)", "threading.Lock()"),
     (r" *@(opening|awaited\(writes=\w+\))\n", ""),
     (r"(?m)^[^\n]*  # asyncio only\n", ""),
     (r"\bAsync(?=Handler|Snapshot)", ""),

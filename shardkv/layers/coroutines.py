@@ -17,7 +17,7 @@ def must_be_awaited[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Met
         coroutine: Any = method(owner, *args, **kwargs)
         if accessor := getattr(owner, "_accessor", None):
             coroutine.__name__ = f"{accessor}(...).{method.__name__}"
-        owner._tx._awaits.add(coroutine, writes=True)
+        owner._tx._unawaited.add(coroutine, writes=True)
         return cast(Coroutine[Any, Any, Any], coroutine)
 
     return cast(Method, inspect.markcoroutinefunction(call))  # for mocks with a `spec`

@@ -16,7 +16,8 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     cluster, reads             provide that with requests to a cluster
     marks, reserved_rows, pinned_rows
                                three ways to read without checking again (T22, T23, T24)
-    unfinished, inner_writes   catch common mistakes in a function
+    unawaited_calls, inner_writes
+                               catch common mistakes in a function
     generator_retry_check      reports the conflict of a block that cannot repeat
 
 An operation is a generator, `TransactionSteps`: it yields requests, and gets their answers or errors from a driver.

@@ -28,7 +28,7 @@ OVERLAPPING_CALLS_MAX = 8
 Semaphore = Callable[[int], AbstractAsyncContextManager[None]]
 
 
-class Awaits:
+class UnawaitedCalls:
     """The calls of an `AsyncTransaction` that its function may not have awaited."""
 
     semaphore: Semaphore
@@ -90,25 +90,25 @@ def _next_tick() -> Generator[None]:
 
 
 def awaited[Method: Callable[..., Coroutine[Any, Any, Any]]](*, writes: bool) -> Callable[[Method], Method]:
-    """Decorate a method of `AsyncTransaction`, so that its `Awaits` knows of each call, and limits how many overlap."""
+    """Decorate a method of `AsyncTransaction`, so that `UnawaitedCalls` tracks each call and limits overlaps."""
 
     def decorate(method: Method) -> Method:
         @wraps(method)
         async def in_a_slot(tx: Any, /, *args: Any, **kwargs: Any) -> Any:
-            awaits: Awaits = tx._awaits
-            if awaits.is_first_slot_taken:
-                async with awaits.further_slots:
+            unawaited: UnawaitedCalls = tx._unawaited
+            if unawaited.is_first_slot_taken:
+                async with unawaited.further_slots:
                     return await method(tx, *args, **kwargs)
-            awaits.is_first_slot_taken = True
+            unawaited.is_first_slot_taken = True
             try:
                 return await method(tx, *args, **kwargs)
             finally:
-                awaits.is_first_slot_taken = False
+                unawaited.is_first_slot_taken = False
 
         @wraps(method)
         def call(tx: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
             coroutine = in_a_slot(tx, *args, **kwargs)
-            tx._awaits.add(coroutine, writes=writes)
+            tx._unawaited.add(coroutine, writes=writes)
             return coroutine
 
         return cast(Method, inspect.markcoroutinefunction(call))  # for mocks with a `spec`
