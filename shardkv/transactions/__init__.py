@@ -8,7 +8,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     arguments                  converts what the function passes and gets
     retries, reports           the attempts of one call, and what a program learns of them
     attempt                    the operations of one run of the function
-    concurrent_calls, past_writes
+    concurrent_calls, write_buffer_snapshot
                                what calls see of each other, if tasks or threads share an attempt
     footprint, buffered_write  what an attempt has read and written, and its limits
     logs                       the entries that it appends

@@ -30,7 +30,7 @@ class ReplacedWrites:
         return earlier[place][1] if place < len(earlier) else self.writes.get(key)
 
 
-class PastWrites(Mapping[bytes, BufferedWrite]):
+class WriteBufferSnapshot(Mapping[bytes, BufferedWrite]):
     """The writes at one moment. Requires that the buffer does not change during a call."""
 
     def __init__(self, replaced: ReplacedWrites, moment: int) -> None:
