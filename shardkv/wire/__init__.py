@@ -6,7 +6,7 @@
                      more payloads, by subject
     amounts, appends the bounds of an addition, and the keys of a log, in a commit
     operations       the right, the label and the kind of work of each operation
-    reach            the keys and shards that a call names
+    access_scope     the keys and shards that a call names
     hello            the handshake
     checks           validates keys, values and ranges
     cut_hold         how long a cut may hold writes

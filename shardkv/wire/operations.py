@@ -2,7 +2,7 @@
 
 The guard, the meter, the waiting room and the slow log ask this table, so a new operation changes none of them.
 
-Invariant: each `Op` has an entry. One that lacks it, or its `reach`, is denied to users with grants for only some keys.
+Invariant: each `Op` has an entry. One that lacks it, or its `scope`, is denied to users with grants for only some keys.
 """
 
 from collections.abc import Callable
@@ -10,11 +10,11 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
-from shardkv.wire import reach
+from shardkv.wire import access_scope
+from shardkv.wire.access_scope import RoutesOf, ScopeOf, range_in, route_of_frame, shards_in
 from shardkv.wire.frames import Call, Read, Request, Values, Write
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op, Page, ScanRequest
 from shardkv.wire.partitions import Divide
-from shardkv.wire.reach import ReachOf, RoutesOf, range_in, route_of_frame, shards_in
 from shardkv.wire.scan_many import ManyPages, ScanMany
 from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
 from shardkv.wire.transactions import ClaimRequest, Range, is_commit
@@ -35,7 +35,7 @@ class OperationKind(NamedTuple):
     """The description of one operation."""
 
     right: str
-    reach: ReachOf | None = None
+    scope: ScopeOf | None = None
     """Required with the rights `read` and `write`."""
     routes: RoutesOf = route_of_frame
     """Returns the shards that a node uses for a call, with their epochs."""
@@ -53,20 +53,22 @@ class OperationKind(NamedTuple):
 
 OPERATIONS: dict[int, OperationKind] = {
     # Applications
-    Op.SCAN: OperationKind("read", reach.of_scan, shards_in(ScanRequest), label="scan", work="scans"),
-    Op.SCAN_MANY: OperationKind("read", reach.of_scan_many, shards_in(ScanMany), label="scan", work="scans"),
-    Op.COUNT: OperationKind("read", reach.of_count, reach.routes_of_count, label="count", work="scans"),
+    Op.SCAN: OperationKind("read", access_scope.of_scan, shards_in(ScanRequest), label="scan", work="scans"),
+    Op.SCAN_MANY: OperationKind("read", access_scope.of_scan_many, shards_in(ScanMany), label="scan", work="scans"),
+    Op.COUNT: OperationKind("read", access_scope.of_count, access_scope.routes_of_count, label="count", work="scans"),
     Op.DELETE_RANGE: OperationKind(
         "write", range_in(DeleteRange), label="delete_range", work="scans", changes_data=True
     ),
     Op.DIVIDE: OperationKind("read", range_in(Divide), work="reads"),
     Op.WATCH: OperationKind("read", range_in(WatchRequest), shards_in(WatchRequest), other_right="backup"),
-    Op.LOCK_TURN: OperationKind("write", reach.of_lock_turn, work="reads"),
-    Op.CLAIM: OperationKind("read", reach.of_claim, shards_in(ClaimRequest), work="reads"),
-    Op.RELEASE: OperationKind("read", reach.no_keys),
-    Op.ROUTES: OperationKind("read", reach.no_keys),
+    Op.LOCK_TURN: OperationKind("write", access_scope.of_lock_turn, work="reads"),
+    Op.CLAIM: OperationKind("read", access_scope.of_claim, shards_in(ClaimRequest), work="reads"),
+    Op.RELEASE: OperationKind("read", access_scope.no_keys),
+    Op.ROUTES: OperationKind("read", access_scope.no_keys),
     Op.OPEN_SNAPSHOT: OperationKind("read", range_in(OpenSnapshot), work="reads"),
-    Op.IN_SNAPSHOT: OperationKind("read", reach.of_snapshot_read, keyspace=reach.keyspace_of_snapshot, work="scans"),
+    Op.IN_SNAPSHOT: OperationKind(
+        "read", access_scope.of_snapshot_read, keyspace=access_scope.keyspace_of_snapshot, work="scans"
+    ),
     # The connection answers these itself, before it asks for a right
     Op.HELLO: OperationKind(OWNER),
     Op.CONTEXT: OperationKind(OWNER),
@@ -144,10 +146,10 @@ def range_of(request: Request, limits: Limits) -> Range | None:
     ranges: list[Range] = []
     if not isinstance(request, Call):
         keys = request.keys
-    elif (reach_of := operation_of(request).reach) is None:
+    elif (scope_of := operation_of(request).scope) is None:
         return None
     else:
-        found = reach_of(request, limits)
+        found = scope_of(request, limits)
         keys, ranges = [*found.keys, *found.written], [*found.ranges]
     if keys:
         ranges.append((min(keys), max(keys) + b"\0"))

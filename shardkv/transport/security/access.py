@@ -8,11 +8,11 @@ from itertools import repeat
 
 from shardkv.errors import AuthError
 from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
+from shardkv.wire.access_scope import AccessScope
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import READING_VERBS, Op, decode_admin
 from shardkv.wire.operations import OWNER, operation_of
-from shardkv.wire.reach import Reach
 from shardkv.wire.transactions import Range
 
 VERB_RIGHTS = {
@@ -97,13 +97,13 @@ class Rights:
         for start, stop in ranges:
             self.check_range("read", keyspace, start, stop)
 
-    def check_reach(self, right: str, keyspace: str, reach: Reach) -> None:
+    def check_scope(self, right: str, keyspace: str, scope: AccessScope) -> None:
         """Raise AuthError unless grants cover all that a call can reach."""
-        if reach.written:
-            self.check_keys("write", keyspace, reach.written)
-        if reach.keys:
-            self.check_keys(right, keyspace, reach.keys)
-        for start, stop in reach.ranges:
+        if scope.written:
+            self.check_keys("write", keyspace, scope.written)
+        if scope.keys:
+            self.check_keys(right, keyspace, scope.keys)
+        for start, stop in scope.ranges:
             self.check_range(right, keyspace, start, stop)
 
     def denial(self, right: str, keyspace: str | None = None, refused: str = "", advice: str = "") -> AuthError:

@@ -28,7 +28,7 @@ def test_each_has_a_right_and_names_its_keys_if_that_is_one_for_keys():
     assert OPERATIONS.keys() == set(Op)
     for op, kind in OPERATIONS.items():
         assert kind.right in (OWNER, *DATA_RIGHTS, *CLUSTER_RIGHTS), op
-        assert (kind.reach is not None) == (op in FOR_APPLICATIONS), op
+        assert (kind.scope is not None) == (op in FOR_APPLICATIONS), op
 
 
 @pytest.mark.parametrize("op", sorted(FOR_APPLICATIONS.keys() - ONLY_TO_ROUTERS))

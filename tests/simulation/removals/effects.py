@@ -7,7 +7,7 @@ from shardkv.control.commands import sizes
 from shardkv.transactions import buffered_write
 from shardkv.transport.guard import Guard
 from shardkv.transport.security import access
-from shardkv.wire import checks, reach
+from shardkv.wire import access_scope, checks
 from shardkv_node.sizes import admission
 from shardkv_node.sizes.service import SizeService
 from shardkv_node.sizes.shard import ShardSize
@@ -33,7 +33,7 @@ _BUGS = {
         "users": ("The list of users", (WholeKeyspaces._restore_documents, "self.request.users", "False")),
     },
     "rights": {
-        "ranges": ("is denied", (reach.of_scan_many, "in scans.ranges", "in scans.ranges[:1]")),
+        "ranges": ("is denied", (access_scope.of_scan_many, "in scans.ranges", "in scans.ranges[:1]")),
         "backup": ("The error of", (Guard._check_call, "operation.other_right", "right == 'read' and 'backup'")),
         "commit": ("is denied", (access.Rights.check_transaction, "keyspace, written)", "keyspace, written[:1])")),
     },

@@ -1,7 +1,7 @@
 """The keys and shards that the payload of each call names. `OPERATIONS` says which function describes which call.
 
-Invariant: a `Reach` has every key that the handler of its call can read or write, since rights are checked against it.
-Each function raises InvalidArgument for a malformed payload.
+Invariant: an `AccessScope` has every key that the handler of its call can read or write, since rights are checked
+against it. Each function raises InvalidArgument for a malformed payload.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,7 +19,7 @@ from shardkv.wire.transactions import ClaimRequest, Range, check_claim
 from shardkv.wire.watch import WatchRequest
 
 
-class Reach(NamedTuple):
+class AccessScope(NamedTuple):
     """The ranges and keys for which a call needs the right of its operation."""
 
     ranges: Sequence[Range] = ()
@@ -28,60 +28,60 @@ class Reach(NamedTuple):
     """Keys that need the right `write` instead."""
 
 
-ReachOf = Callable[[Call, Limits], Reach]
+ScopeOf = Callable[[Call, Limits], AccessScope]
 RoutesOf = Callable[[Call], list[int]]
 
 
 # Keys
 
 
-def no_keys(call: Call, limits: Limits) -> Reach:
-    return Reach()
+def no_keys(call: Call, limits: Limits) -> AccessScope:
+    return AccessScope()
 
 
-def range_in(kind: type[DeleteRange | Divide | OpenSnapshot | WatchRequest]) -> ReachOf:
+def range_in(kind: type[DeleteRange | Divide | OpenSnapshot | WatchRequest]) -> ScopeOf:
     """Describe a payload that reaches only from its `start` to its `stop`."""
 
-    def reach(call: Call, limits: Limits) -> Reach:
+    def scope(call: Call, limits: Limits) -> AccessScope:
         request = kind.decode(call.payload)
-        return Reach([(request.start, request.stop)])
+        return AccessScope([(request.start, request.stop)])
 
-    return reach
+    return scope
 
 
-def of_scan(call: Call, limits: Limits) -> Reach:
+def of_scan(call: Call, limits: Limits) -> AccessScope:
     scan = ScanRequest.decode(call.payload)
     if scan.follow is None:
-        return Reach([(scan.start, scan.stop)])
+        return AccessScope([(scan.start, scan.stop)])
     targets = scan.follow.prefix, next_prefix(scan.follow.prefix)
-    return Reach([(scan.start, scan.stop), targets], scan.follow.guards)
+    return AccessScope([(scan.start, scan.stop), targets], scan.follow.guards)
 
 
-def of_scan_many(call: Call, limits: Limits) -> Reach:
+def of_scan_many(call: Call, limits: Limits) -> AccessScope:
     scans = ScanMany.decode(call.payload)
-    return Reach([(start, stop) for start, stop, _ in scans.ranges])
+    return AccessScope([(start, stop) for start, stop, _ in scans.ranges])
 
 
-def of_count(call: Call, limits: Limits) -> Reach:
+def of_count(call: Call, limits: Limits) -> AccessScope:
     count = Count.decode(call.payload)
     positions = [position for _, position in count.so_far.left] if count.so_far else []
-    return Reach([(min([count.start, *positions]), count.stop)])
+    return AccessScope([(min([count.start, *positions]), count.stop)])
 
 
-def of_lock_turn(call: Call, limits: Limits) -> Reach:
+def of_lock_turn(call: Call, limits: Limits) -> AccessScope:
     key = LockTurn.decode(call.payload).key
-    return Reach([(key, key + b"\0")])
+    return AccessScope([(key, key + b"\0")])
 
 
-def of_claim(call: Call, limits: Limits) -> Reach:
+def of_claim(call: Call, limits: Limits) -> AccessScope:
     claim = ClaimRequest.decode(call.payload)
     check_claim(claim, limits)  # before each key is compared with each grant
-    return Reach(claim.ranges, claim.keys, claim.exclusive)
+    return AccessScope(claim.ranges, claim.keys, claim.exclusive)
 
 
-def of_snapshot_read(call: Call, limits: Limits) -> Reach:
+def of_snapshot_read(call: Call, limits: Limits) -> AccessScope:
     name = InSnapshot.decode(call.payload).name
-    return Reach([(name.start, name.stop)])
+    return AccessScope([(name.start, name.stop)])
 
 
 # Shards
