@@ -14,7 +14,7 @@ from typing import Any
 
 from shardkv.base import system
 from shardkv.errors import InvalidArgument
-from shardkv.wire.hello import Carrier
+from shardkv.wire.hello import LinkInfo
 
 Address = tuple[str, int]
 """Host and port, or the absolute path of a Unix socket and 0."""
@@ -132,10 +132,10 @@ def end_of(sockaddr: Any) -> str | None:
     return f"{_host_of(sockaddr)} {sockaddr[1]}" if isinstance(sockaddr, tuple) else None
 
 
-def link_to(peername: Any, fingerprint: bytes | None) -> Carrier:
+def link_to(peername: Any, fingerprint: bytes | None) -> LinkInfo:
     """Describe a TCP connection. `peername`: the result of `getpeername`, or None if it is already broken."""
     host = _host_of(peername) if peername else "unknown"
-    return Carrier(host, bool(fingerprint) or is_loopback(host), fingerprint or b"")
+    return LinkInfo(host, bool(fingerprint) or is_loopback(host), fingerprint or b"")
 
 
 def is_beside(end: str | None, peername: Any, sockname: Any) -> bool:

@@ -72,9 +72,9 @@ from shardkv.wire.frames import (
     reply_too_large,
 )
 from shardkv.wire.hello import (
-    Carrier,
     Exchange,
     Identity,
+    LinkInfo,
     OnHello,
     TlsError,
     authenticate,
@@ -496,7 +496,7 @@ class _ChannelProtocol(asyncio.Protocol):
         self._piece_at = 0.0
         """When the last piece of an incomplete reply came."""
         self.end: str | None = None
-        self.link = Carrier()
+        self.link = LinkInfo()
 
     @property
     def open(self) -> bool:

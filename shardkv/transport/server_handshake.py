@@ -17,7 +17,7 @@ from shardkv.transport.security.access import Rights
 from shardkv.transport.usage import Usage
 from shardkv.wire.clients import ClientLabel, label_of
 from shardkv.wire.frames import Call, Request
-from shardkv.wire.hello import CHALLENGE_BYTES, Carrier, answer_challenge, check_hello, is_proof, tls_required
+from shardkv.wire.hello import CHALLENGE_BYTES, LinkInfo, answer_challenge, check_hello, is_proof, tls_required
 from shardkv.wire.messages import Hello, Op
 lazy from shardkv.transport.server import Server
 
@@ -36,7 +36,7 @@ class ServerHandshake:
         self._expected_proofs: dict[bytes, bytes] = {}
         """The proof that the peer must send, by secret."""
         peername = None if self._uses_socket else self._get_info("peername")
-        self.link = Carrier() if self._uses_socket else link_to(peername, self._get_info("fingerprint"))
+        self.link = LinkInfo() if self._uses_socket else link_to(peername, self._get_info("fingerprint"))
         self._address = format_address(self.link.host, peername[1]) if peername else ""
         self.client_name = self._process = ""
         """What the peer calls itself. Untrusted."""

@@ -56,7 +56,7 @@ class TlsError(AuthError):
 WRONG_LOGIN = "The user name or the password is wrong."
 
 
-class Carrier(msgspec.Struct, frozen=True):
+class LinkInfo(msgspec.Struct, frozen=True):
     """What carries a connection. Default: a Unix socket."""
 
     host: str = ""
@@ -123,7 +123,7 @@ def greet(me: Identity, expected: Identity | None, end: str | None, check: OnHel
     return peer
 
 
-def authenticate(me: Identity, peer: Hello, link: Carrier) -> Exchange:
+def authenticate(me: Identity, peer: Hello, link: LinkInfo) -> Exchange:
     """Prove the secret and log in, if `me` has the means. `peer`: the result of `greet`. Raises AuthError."""
     if peer.needs == "tls":
         raise tls_required()

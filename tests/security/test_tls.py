@@ -19,7 +19,7 @@ from shardkv.topology.users import Credential
 from shardkv.transport import passwords
 from shardkv.transport.channel import Channel
 from shardkv.transport.server import Server
-from shardkv.wire.hello import Carrier, Identity, answer_challenge, authenticate, prove
+from shardkv.wire.hello import Identity, LinkInfo, answer_challenge, authenticate, prove
 from shardkv.wire.messages import NOTHING, Login, Op
 from tests.cases import combinations
 from tests.worlds.echo_server import Echo, call, frame
@@ -196,7 +196,7 @@ def test_a_proof_does_not_pass_through_another_certificate():
 def test_no_password_is_sent_over_a_network_in_plain_text():
     me = Identity("client", "c", login=Login("u", b"p"))
     with pytest.raises(AuthError, match="only with TLS"):
-        next(authenticate(me, me.hello(), Carrier("192.0.2.1", is_private=False)))
+        next(authenticate(me, me.hello(), LinkInfo("192.0.2.1", is_private=False)))
 
 
 async def test_a_wrong_password_that_ends_in_a_newline_says_so():

@@ -44,7 +44,7 @@ from shardkv.wire.frames import (
     payload_of,
     reply_too_large,
 )
-from shardkv.wire.hello import Carrier, Exchange, Identity, OnHello, authenticate, greet
+from shardkv.wire.hello import Exchange, Identity, LinkInfo, OnHello, authenticate, greet
 from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
 lazy from shardkv.client.blocking.tls_socket import TlsSocket
 
@@ -196,9 +196,9 @@ class BlockingConnection:
             return cast(Hello, end.value)
 
     @property
-    def link(self) -> Carrier:
+    def link(self) -> LinkInfo:
         if not is_tcp(self._sock):
-            return Carrier()
+            return LinkInfo()
         return link_to(self._sock.getpeername(), self._tls.fingerprint if self._tls else None)
 
     @property
