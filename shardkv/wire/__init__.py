@@ -10,7 +10,7 @@
     hello            the handshake
     checks           validates keys, values and ranges
     cut_hold         how long a cut may hold writes
-    held_up          the refusals that ask for a retry in a frame of its own
+    blocked_errors   the refusals that ask for a retry in a frame of its own
     index_lookups    limits and merges the rows that the values of a page name
     rows, spans      split and join frames; arithmetic of ranges
 

@@ -11,6 +11,7 @@ from shardkv.base import no_wait
 from shardkv.errors import StorageError
 from shardkv.limits import Limits
 from shardkv.metrics import DISK_STAGE
+from shardkv.wire.blocked_errors import must_retry_alone
 from shardkv.wire.frames import (
     WANT_EXISTED,
     WANT_NO_VALUES,
@@ -22,7 +23,6 @@ from shardkv.wire.frames import (
     Refused,
     Write,
 )
-from shardkv.wire.held_up import must_retry_alone
 from shardkv.wire.lock_turns import LockTurn
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Kind, Op, Page, ScanRequest, raw
 from shardkv.wire.scan_many import ManyPages, ScanMany

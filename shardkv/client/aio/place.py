@@ -14,8 +14,8 @@ from shardkv.client.aio.window import LoopTick, Window, now
 from shardkv.client.aio.windows import Obstacle, WindowName, Windows
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
+from shardkv.wire.blocked_errors import is_blocked
 from shardkv.wire.frames import WANT_BRIEF, Message, Read, Refused, Write
-from shardkv.wire.held_up import is_held_up
 from shardkv.wire.messages import Count, ScanRequest
 from shardkv.wire.scan_many import ScanMany
 lazy from shardkv.client.aio.request_batcher import PendingRequest
@@ -98,7 +98,7 @@ def obstacle_in(error: ShardKVError | None) -> Obstacle | None:
     """Return the shard or key for which a request has waited in vain. Empty: some key."""
     if error is None or isinstance(error, Overloaded):
         return None
-    obstacle: Obstacle | None = error.detail.get("shard", error.detail.get("key", b"" if is_held_up(error) else None))
+    obstacle: Obstacle | None = error.detail.get("shard", error.detail.get("key", b"" if is_blocked(error) else None))
     return obstacle
 
 

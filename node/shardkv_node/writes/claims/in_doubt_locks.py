@@ -12,7 +12,7 @@ from itertools import compress, groupby
 from time import monotonic
 
 from shardkv.errors import ShardUnavailable
-from shardkv.wire.held_up import still_locked
+from shardkv.wire.blocked_errors import still_locked
 from shardkv.wire.messages import ShardProblem
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.writes.claims.table import ClaimTable

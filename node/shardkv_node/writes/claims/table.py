@@ -16,7 +16,7 @@ from shardkv.errors import TransactionConflict
 from shardkv.metrics import Span
 from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import tick_of
-from shardkv.wire.held_up import still_locked
+from shardkv.wire.blocked_errors import still_locked
 from shardkv.wire.transactions import Range
 from shardkv_node.engine.writes.write_request import WriteRequest, Writes
 from shardkv_node.ownership import ServingPeriod

@@ -52,7 +52,7 @@ def waits_for_slow_node(error: ShardKVError) -> bool:
     return error.detail.get("reason") == "slow_node"
 
 
-def is_held_up(error: ShardKVError) -> bool:
+def is_blocked(error: ShardKVError) -> bool:
     """Return whether a shard that is served has refused a request, because it waits for something else.
 
     That includes the home of a transaction, if another of its shards is unavailable.
@@ -62,4 +62,4 @@ def is_held_up(error: ShardKVError) -> bool:
 
 def must_retry_alone(error: ShardKVError) -> bool:
     """Return whether the refused rows should be sent again at once, in frames that they share with no other caller."""
-    return isinstance(error, ShardFenced) and is_held_up(error)
+    return isinstance(error, ShardFenced) and is_blocked(error)
