@@ -18,7 +18,7 @@ ROUTED_REPLY_REMOVALS = {
     "O13/nodes": (
         "client_requests_more_than_it_may_leave_unread",
         "for one client",
-        (ReadCredits.is_full, "return node in debts", "return False and node in debts"),
+        (ReadCredits.is_full, "return node in by_node", "return False and node in by_node"),
     ),
     "O13/sent": (
         "gets_of_one_frame_pass_a_frozen_node_through_a_router",
