@@ -92,8 +92,19 @@ class WatchCall:
     """A call. `wake` starts it, and it ends by calling `send` once, unless its connection is lost."""
 
     __slots__ = (
-        "_around", "_draft", "_due_at", "_is_due", "_is_running", "_lock_wait", "_misses", "_opened", "_pages",
-        "_places", "_request", "_timer", "keys",
+        "_draft",
+        "_due_at",
+        "_is_due",
+        "_is_running",
+        "_lock_wait",
+        "_misses",
+        "_opened",
+        "_pages",
+        "_places",
+        "_request",
+        "_shared",
+        "_timer",
+        "keys",
     )  # fmt: skip
 
     def __init__(
