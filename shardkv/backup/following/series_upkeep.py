@@ -9,7 +9,7 @@ from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
-from shardkv.backup.following.confirming import (
+from shardkv.backup.following.retention_holds import (
     READER_BYTES,
     Predecessor,
     end_holds,

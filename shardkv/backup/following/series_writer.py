@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import RETRIED
 from shardkv.backup.cut import Cut, existing_keyspaces
-from shardkv.backup.following.confirming import READER_BYTES, Predecessor, reader_of, tagged
 from shardkv.backup.following.drops import drops_up_to, joined
+from shardkv.backup.following.retention_holds import READER_BYTES, Predecessor, reader_of, tagged
 from shardkv.backup.following.unstored import UnstoredChanges
 from shardkv.backup.location.changes_format import (
     ChangesHeader,

@@ -10,7 +10,7 @@ from math import inf
 from typing import Literal
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.following.confirming import tag_of
+from shardkv.backup.following.retention_holds import tag_of
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import WITHDRAWN, PromotionRecord, PromotionRecords

@@ -1,6 +1,6 @@
 """The names under which the nodes keep changes for `backup follow`."""
 
-from shardkv.backup.following.confirming import Predecessor, reader_of
+from shardkv.backup.following.retention_holds import Predecessor, reader_of
 from shardkv.backup.location.s3_settings import ENDPOINTS
 
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from shardkv.backup import list_backups
-from shardkv.backup.following.confirming import reader_of, tag_of
+from shardkv.backup.following.retention_holds import reader_of, tag_of
 from shardkv.backup.location.repository import open_objects
 from shardkv.errors import InvalidArgument, StorageError
 from tests.worlds.s3_mock import LOCATION, mock_s3

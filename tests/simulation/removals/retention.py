@@ -1,6 +1,6 @@
 """The rules by which history and logs are freed (F9, F11, S11, S13, S14, S16), as arguments of `Removal`."""
 
-from shardkv.backup.following import confirming
+from shardkv.backup.following import retention_holds
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv_node.replication import follower_lag, log_holds, retention
 
@@ -13,9 +13,13 @@ RETENTION_REMOVALS = {
     "F9/free": (
         "follow_frees_what_it_has_stored",
         "stay on the nodes",
-        (confirming.confirm, "name in topology.nodes", "False"),
+        (retention_holds.confirm, "name in topology.nodes", "False"),
     ),
-    "F11": ("original_of_a_copied_location_is_given_up", "started over", (confirming._as_tag, "repr(identity)", "''")),
+    "F11": (
+        "original_of_a_copied_location_is_given_up",
+        "started over",
+        (retention_holds._as_tag, "repr(identity)", "''"),
+    ),
     "F9/stored": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         "started over",

@@ -8,7 +8,7 @@ from unittest.mock import patch
 from shardkv import Client, errors
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.create import CUTS_WITHOUT_PROGRESS_MAX
-from shardkv.backup.following import confirming
+from shardkv.backup.following import retention_holds
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv_node.runtime.pacing import Pacing
 from shardkv_node.watch import history_manager
@@ -220,7 +220,7 @@ def follow_continues_a_series_whose_reader_has_no_tag():
     history_manager.FIRST_MINUTE_MS = history_manager.RETURN_MS = 0
     story, db = _filled()
     old, new = SPARE / "old", SPARE / "new"
-    with patch.object(confirming, "TAG_BYTES", 0):
+    with patch.object(retention_holds, "TAG_BYTES", 0):
         _follow(story, 1.5, old)
     shutil.copytree(old, new)
     _expect_no_history_stays(story, db, new)
