@@ -9,7 +9,6 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from shardkv.backup.location.changes_format import Stored
-from shardkv.backup.location.ends import SeriesEnd, lost_ends, read_format_1_ends
 from shardkv.backup.location.format import ENCRYPTED, BackupDamage, MissingObject, SavedFile
 from shardkv.backup.location.key_file import KeyFile, with_key
 from shardkv.backup.location.objects import Objects, Outage
@@ -23,6 +22,7 @@ from shardkv.backup.location.repository import (
     unless_outage,
 )
 from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.location.series_ends import SeriesEnd, lost_ends, read_format_1_ends
 from shardkv.backup.results import Backup, OnProgress, Period, Progress, Verified
 from shardkv.backup.transfer import Transfer, ignore
 from shardkv.errors import InvalidArgument, StorageError

@@ -8,7 +8,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 
-from shardkv.backup.location.ends import obsolete_ends
 from shardkv.backup.location.format import (
     COMPLETE,
     DELETING,
@@ -25,6 +24,7 @@ from shardkv.backup.location.records import doubts
 from shardkv.backup.location.repository import Location, Repository, open_objects
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.location.series_ends import obsolete_ends
 from shardkv.backup.results import OnProgress, Pruned
 from shardkv.backup.transfer import ignore
 from shardkv.errors import DiskFull, InvalidArgument, StorageError, UnsupportedFormat

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping
 
 from shardkv.backup.location.changes_format import Stored
-from shardkv.backup.location.ends import SeriesEnd
+from shardkv.backup.location.series_ends import SeriesEnd
 
 ENDS_KEPT = 1000
 """For each series that the standby is behind in. Beyond that, it keeps every second one."""

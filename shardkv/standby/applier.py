@@ -16,8 +16,8 @@ from shardkv.backup.cluster import RETRIED
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import Change
-from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import BackupDamage, MissingObject
+from shardkv.backup.location.series_ends import SeriesEnd
 from shardkv.backup.times import format_time
 from shardkv.control.status.role_status import HELD, paused_finding
 from shardkv.errors import DiskFull, InvalidArgument, ShardKVError, StorageError

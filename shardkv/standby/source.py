@@ -24,11 +24,11 @@ from shardkv.backup.location.changes_format import (
     decode_header,
     decode_object,
 )
-from shardkv.backup.location.ends import SeriesEnd, read_ends
 from shardkv.backup.location.format import DAMAGED, BackupDamage, MissingObject, number_of
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.location.series import SMALL_OBJECT_BYTES, list_numbers
+from shardkv.backup.location.series_ends import SeriesEnd, read_ends
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
 from shardkv.standby.ages import MarkAges

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import forget_withdrawn, heed, note_rival
 from shardkv.backup.location.changes_format import Mark, MarkedRole
-from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
+from shardkv.backup.location.series_ends import SeriesEnd
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, highest_term, term_above
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold

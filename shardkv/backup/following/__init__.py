@@ -8,7 +8,7 @@ can be restored. ../location/changes_format.py has the format.
     unstored         leaves out the changes that no moment can restore
     drops            joins the drops of single shards into those of a mark
     series_upkeep    starts, resumes and checks series, and takes their backups
-    ends_record      records where the series end, and which of them the cluster has undone
+    end_tracker      records where the series end, and which of them the cluster has undone
     retention_holds  tells the nodes which changes are stored, and ends holds
     successor        makes the cluster read-only once its standby is promoted
     history          lists and frees the history that the nodes keep for watches

@@ -26,7 +26,6 @@ from shardkv.backup.following.series_writer import (
     why_no_proof,
 )
 from shardkv.backup.location.changes_format import is_format_1
-from shardkv.backup.location.ends import SeriesEnd, lost_ends
 from shardkv.backup.location.format import (
     BACKUPS,
     COMPLETE,
@@ -47,6 +46,7 @@ from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, Repository, unless_outage
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.series import StoredChanges, is_during
+from shardkv.backup.location.series_ends import SeriesEnd, lost_ends
 from shardkv.backup.location.series_parts import changes_up_to, last_changes, series_in
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor

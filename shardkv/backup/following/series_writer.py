@@ -28,8 +28,8 @@ from shardkv.backup.location.changes_format import (
     encode_object,
     sized,
 )
-from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.objects import Objects
+from shardkv.backup.location.series_ends import SeriesEnd
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch_cursor import WatchCursor, decode_watch_cursor
 from shardkv.control.commands.losses import losses_of

@@ -4,7 +4,7 @@
     changes/<series>/<number>.<size>                            some changes; <size> is that of the object, in bytes
     changes/<series>/<number>-<from>-<until>[-<quiet>].<size>   some changes, and a mark
     <either>.damaged                                            empty; the object did not match its checksums
-    ends/...                                                    see ends.py
+    ends/...                                                    see series_ends.py
 
 A *series* has all changes of one keyspace since before a backup was taken, in objects that are numbered from 1. Its
 name is <id of that backup>.<id of the keyspace's first shard>. In format 1, a series has several keyspaces, its name is

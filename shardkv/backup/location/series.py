@@ -26,7 +26,6 @@ from shardkv.backup.location.changes_format import (
     decode_object,
     first_backup_of,
 )
-from shardkv.backup.location.ends import SeriesEnd, read_ends
 from shardkv.backup.location.format import (
     DAMAGED,
     PART,
@@ -39,6 +38,7 @@ from shardkv.backup.location.format import (
 )
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository, unless_outage
+from shardkv.backup.location.series_ends import SeriesEnd, read_ends
 from shardkv.backup.results import Period
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits

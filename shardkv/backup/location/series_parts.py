@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from shardkv.backup.location.changes_format import CHANGES, Stored
-from shardkv.backup.location.ends import read_ends
 from shardkv.backup.location.format import BackupDamage
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Repository, unless_outage
 from shardkv.backup.location.series import NUMBER_MAX, StoredChanges, list_numbers
+from shardkv.backup.location.series_ends import read_ends
 from shardkv.errors import UnsupportedFormat
 
 TAIL_OBJECTS = 200

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.changes_format import Stored, Versions
-from shardkv.backup.location.ends import lost_ends
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, number_of
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.location.series import Moment, StoredChanges, Stretch
+from shardkv.backup.location.series_ends import lost_ends
 from shardkv.backup.location.series_parts import changes_to_restore
 from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.times import format_time

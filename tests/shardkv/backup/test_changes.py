@@ -22,11 +22,11 @@ from shardkv.backup.location.changes_format import (
     encode_object,
     sized,
 )
-from shardkv.backup.location.ends import read_ends
 from shardkv.backup.location.format import BackupDamage
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.location.series_ends import read_ends
 from shardkv.backup.restoring.choice import choose_moment
 from shardkv.backup.restoring.replay import ChangesReplay, LaterRows, Spool
 from shardkv.backup.time_limit import TimeLimit

@@ -14,10 +14,10 @@ from shardkv.backup.following.series_upkeep import check_series
 from shardkv.backup.location import s3 as s3_module
 from shardkv.backup.location import series, series_parts
 from shardkv.backup.location.changes_format import Stored, encode_object, sized
-from shardkv.backup.location.ends import ALL_ENDS, SeriesEnd, read_ends, write_ends
 from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.location.series import StoredChanges, list_numbers
+from shardkv.backup.location.series_ends import ALL_ENDS, SeriesEnd, read_ends, write_ends
 from shardkv.backup.location.series_parts import changes_to_restore, last_changes, series_in
 from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv.standby import source

@@ -10,10 +10,10 @@ from click.testing import CliRunner
 
 from shardkv import ClusterMismatch, DiskFull, InvalidArgument, StorageError, StoreLocked
 from shardkv.backup import list_periods, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.location import ends, identity
+from shardkv.backup.location import identity, series_ends
 from shardkv.backup.location.changes_format import Stored
-from shardkv.backup.location.ends import EndsWriter, SeriesEnd, read_ends
 from shardkv.backup.location.repository import open_objects
+from shardkv.backup.location.series_ends import EndsWriter, SeriesEnd, read_ends
 from shardkv.backup.restoring.staging import Stagings
 from shardkv.cli.admin.backup import backup
 from shardkv.cli.main import main
@@ -176,7 +176,7 @@ def test_rotated_ends_are_always_current_and_no_name_is_rewritten_without_bound(
         written.extend([key] * (method == "PUT"))
         return 403 if method == "DELETE" and not may_delete else None
 
-    monkeypatch.setattr(ends, "REWRITES_MAX", 3)
+    monkeypatch.setattr(series_ends, "REWRITES_MAX", 3)
     reader, written, s3.fault, number = open_objects(LOCATION), [], note, 0
     for rotates, moments in ((False, 1), (True, 11), (True, 1), (False, 1)):
         read_ends(objects := open_objects(LOCATION))

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from shardkv.backup.location.changes_format import Mark, MarkedRole
-from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, _decode
 from shardkv.backup.location.repository import open_objects
+from shardkv.backup.location.series_ends import SeriesEnd
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.positions import Positions

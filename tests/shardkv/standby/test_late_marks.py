@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.backup.location.changes_format import ChangesHeader, Mark, MarkedRole, Stored, encode_object, sized
-from shardkv.backup.location.ends import SeriesEnd, write_ends
 from shardkv.backup.location.format import BackupDamage
+from shardkv.backup.location.series_ends import SeriesEnd, write_ends
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.standby import source as source_module
 from shardkv.standby import watching

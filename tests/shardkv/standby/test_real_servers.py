@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import Admin, ReadOnly, TryAgain, UnknownKeyspace
 from shardkv.backup import prune_backups, verify_backups
-from shardkv.backup.location import ends
+from shardkv.backup.location import series_ends
 from tests.shardkv.backup.world import cluster
 from tests.worlds.s3 import BUCKET
 from tests.worlds.s3_servers import garage, minio, signed_request
@@ -45,7 +45,7 @@ def test_the_runbook(server, tmp_path, monkeypatch):
         return any(words in each.warning for each in reports)
 
     stop, reports, running = threading.Event(), [], []
-    monkeypatch.setattr(ends, "REWRITES_MAX", 5)
+    monkeypatch.setattr(series_ends, "REWRITES_MAX", 5)
     with ExitStack() as stack:
         variables = stack.enter_context(server(tmp_path))
         for name in [name for name in os.environ if name.startswith("AWS_")]:

@@ -1,7 +1,7 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
 from shardkv.backup import cut
-from shardkv.backup.following import ends_record, follow, series_upkeep, series_writer, successor
+from shardkv.backup.following import end_tracker, follow, series_upkeep, series_writer, successor
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
@@ -348,7 +348,7 @@ STANDBY_REMOVALS = {
     "Y20/keyspace": (
         "running_source_is_put_back_to_just_before_a_new_keyspace",
         GIVEN_UP,
-        (ends_record.EndsRecord.check_keyspaces, "counter is not None", "False"),
+        (end_tracker.SeriesEndTracker.check_keyspaces, "counter is not None", "False"),
     ),
     "Y20/last-history": (
         "source_is_put_back_by_many_revisions",

@@ -1,4 +1,4 @@
-"""`EndsRecord`: where the series of a location end, as `follow` records it. ../location/ends.py has the format."""
+"""`SeriesEndTracker`: records where the series of a location end. ../location/series_ends.py has the format."""
 
 import time
 from collections.abc import Collection
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.following.series_writer import WriterContext, cluster_id_of
 from shardkv.backup.location.changes_format import first_id_of
-from shardkv.backup.location.ends import EndsWriter, SeriesEnd
+from shardkv.backup.location.series_ends import EndsWriter, SeriesEnd
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.topology.documents import SHARD_ID_COUNTER
 from shardkv.topology.view import Topology
@@ -19,7 +19,7 @@ VERSIONS_WARNING = (
 )
 
 
-class EndsRecord:
+class SeriesEndTracker:
     """Requires: the lock of `follow`."""
 
     def __init__(self, context: WriterContext, on_progress: OnProgress) -> None:
