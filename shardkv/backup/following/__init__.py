@@ -5,7 +5,7 @@ can be restored. ../location/changes_format.py has the format.
 
     follow           the loop, and its rules, which have the letter F
     series_writer    stores the changes of one keyspace
-    unstored         leaves out the changes that no moment can restore
+    change_buffer    leaves out the changes that no moment can restore
     drops            joins the drops of single shards into those of a mark
     series_upkeep    starts, resumes and checks series, and takes their backups
     end_tracker      records where the series end, and which of them the cluster has undone

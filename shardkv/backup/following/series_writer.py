@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import RETRIED
 from shardkv.backup.cut import Cut, existing_keyspaces
+from shardkv.backup.following.change_buffer import ChangeBuffer
 from shardkv.backup.following.drops import drops_up_to, joined
 from shardkv.backup.following.retention_holds import READER_BYTES, Predecessor, reader_of, tagged
-from shardkv.backup.following.unstored import UnstoredChanges
 from shardkv.backup.location.changes_format import (
     ChangesHeader,
     Identity,
@@ -153,7 +153,7 @@ class SeriesWriter:
         """That of the earlier release whose series it continues, until its hold is ended."""
         self._cursor = self._first_cursor()
         self._stored_cursor = ""
-        self._unstored = UnstoredChanges()
+        self._buffer = ChangeBuffer()
         self._mark: Mark | None = None
         """The last one stored. `_quiet_ms` is the last time at which a cut has found its versions."""
         self._quiet_ms = 0
@@ -222,12 +222,12 @@ class SeriesWriter:
             watch = self.watch()
             watch.catch_up()
             end = time.monotonic() + self._context.timeout_s
-            while not watch.is_caught_up and self._unstored.size < OBJECT_BYTES and time.monotonic() < end:
+            while not watch.is_caught_up and self._buffer.size < OBJECT_BYTES and time.monotonic() < end:
                 self._read(watch, no_mark)
             self.has_all_rows = watch.is_caught_up
         if not self.has_all_rows:
             self._close_watch(self._first_cursor())
-            self._unstored = UnstoredChanges()
+            self._buffer = ChangeBuffer()
             self._open_drops = []
 
     def _close_watch(self, next_cursor: str) -> None:
@@ -340,7 +340,7 @@ class SeriesWriter:
         token_of = TOKEN_OF[marked.partition]
         end = time.monotonic() + self._context.timeout_s
         while not watch.is_caught_up:
-            if self._unstored.size >= OBJECT_BYTES:
+            if self._buffer.size >= OBJECT_BYTES:
                 started = time.monotonic()
                 self._store(None)
                 end += time.monotonic() - started  # a slow location is not the fault of a shard
@@ -369,7 +369,7 @@ class SeriesWriter:
                 for version, start, _, parent, stop in takewhile(lambda change: change[2] == wire.DROP, page.changes)
             ]
             self._open_drops += drops
-            self._unstored.add(page.changes[len(drops) :] + page.listed, marked)
+            self._buffer.add(page.changes[len(drops) :] + page.listed, marked)
         return pages
 
     def _store(self, mark: Mark | None, taken_ms: int = 0, closed: Collection[ShardDrop] = ()) -> None:
@@ -392,14 +392,14 @@ class SeriesWriter:
             has_all_rows=self.has_all_rows,
             starts=self.starts,
         )
-        chunks = encode_object(header, [*encode_changes(self.keyspace, self._unstored)])
+        chunks = encode_object(header, [*encode_changes(self.keyspace, self._buffer)])
         stored = sized(stored, chunks)
         self._end = None  # a write that fails may still arrive, and would hide the mark before it
         context.check_lock()
         context.objects.write(stored.name, chunks)
         self.last = stored
         self._stored_cursor = header.cursors[self.keyspace]
-        self._unstored = UnstoredChanges()
+        self._buffer = ChangeBuffer()
         self._note_drops(header)
 
 

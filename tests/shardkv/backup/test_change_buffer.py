@@ -2,7 +2,7 @@
 
 import random
 
-from shardkv.backup.following.unstored import UnstoredChanges
+from shardkv.backup.following.change_buffer import ChangeBuffer
 from shardkv.backup.location.changes_format import CHANGE_OVERHEAD_BYTES, Versions
 from shardkv.wire.watch import DELETE, EXPIRE, PUT
 
@@ -12,7 +12,7 @@ def mark(version):
 
 
 def test_an_expired_value_only_hides_the_one_before_it():
-    changes = UnstoredChanges()
+    changes = ChangeBuffer()
     changes.add([(1, b"message", PUT, 5, b"x" * 1000), (2, b"session", PUT, 9, b"alive")], mark(2))
     changes.add([(3, b"message", EXPIRE, 0, b""), (4, b"stored earlier", EXPIRE, 0, b"")], mark(2))
     assert [*changes] == [(1, b"message", 0, None), (2, b"session", 9, b"alive")]
@@ -24,7 +24,7 @@ def test_each_mark_has_the_last_change_of_each_key_and_little_else():
     events = [(version, rng.choice(keys), rng.choice([PUT, DELETE]), 0, b"%d" % version) for version in range(1, 301)]
     stored, read = [], 0
     for marked in range(50, 301, 50):
-        changes, beyond = UnstoredChanges(), marked + rng.randrange(20)
+        changes, beyond = ChangeBuffer(), marked + rng.randrange(20)
         changes.add(events[read:beyond], mark(marked))
         stored, read = [*stored, *changes], beyond
         assert len([*changes]) <= 2 * len(keys)

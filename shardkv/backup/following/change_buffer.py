@@ -1,4 +1,4 @@
-"""`UnstoredChanges`: the events that a series has read, without those that no moment can restore. Pure.
+"""`ChangeBuffer`: the events that a series has read, without those that no moment can restore. Pure.
 
 Only marks can be restored, so of the changes to a key between two of them, only the last one counts. And a restored key
 expires at its original time, so a value that has already expired, such as the message of a topic, can never come back.
@@ -15,7 +15,7 @@ from shardkv.topology.tokens import TOKEN_OF
 from shardkv.wire import watch as wire
 
 
-class UnstoredChanges:
+class ChangeBuffer:
     def __init__(self) -> None:
         self.size = 0
         """About the bytes that it takes in memory."""
