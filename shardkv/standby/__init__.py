@@ -22,8 +22,8 @@
     stopping     `stop-writes`, `resume-writes`, `dismiss`, and the reopening of a source
     checking     `standby check`
 
-The servers' part starts at shardkv/topology/role.py, and that of the source at shardkv/backup/following/successor.py.
-shardkv/topology/role_changes.py has every change of a role.
+The servers' part starts at shardkv/topology/role.py, and that of the source at
+shardkv/backup/following/promotion_watch.py. shardkv/topology/role_changes.py has every change of a role.
 
 Invariants: a keyspace without a goal has exactly the data of its mark. Any command may be killed at any step.
 

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
+from shardkv.backup.following.promotion_watch import note_rival
 from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.following.successor import note_rival
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.control.recovery.terms import highest_term, term_above
 from shardkv.standby.promotion import unconfirmed

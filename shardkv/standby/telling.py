@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from shardkv.backup.following.promotion_watch import note_rival
 from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.following.successor import note_rival
 from shardkv.backup.location.key_file import KeyedLocation, with_key
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords

@@ -11,8 +11,8 @@ from math import inf
 
 from msgspec.structs import replace
 
+from shardkv.backup.following.promotion_watch import forget_withdrawn, heed, note_rival
 from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.following.successor import forget_withdrawn, heed, note_rival
 from shardkv.backup.location.changes_format import Mark, MarkedRole
 from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn

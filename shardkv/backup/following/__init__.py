@@ -10,7 +10,7 @@ can be restored. ../location/changes_format.py has the format.
     series_upkeep    starts, resumes and checks series, and takes their backups
     end_tracker      records where the series end, and which of them the cluster has undone
     retention_holds  tells the nodes which changes are stored, and ends holds
-    successor        makes the cluster read-only once its standby is promoted
+    promotion_watch  makes the cluster read-only once its standby is promoted
     history          lists and frees the history that the nodes keep for watches
 
 Invariant: the objects up to a mark have the last change of each key before it, and a mark never divides a

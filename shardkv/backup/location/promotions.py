@@ -6,7 +6,7 @@
     record = "shardkv-promoted 1\\n" `PromotionRecord` as JSON, with bytes in base64
 
 Only the first is ever replaced. So two promotions cannot hide each other, and no late write undoes a withdrawal. No
-record is deleted: ../following/successor.py decides whether it still counts. Readers ignore unknown fields.
+record is deleted: ../following/promotion_watch.py decides whether it still counts. Readers ignore unknown fields.
 """
 
 import time

@@ -1,7 +1,7 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
 from shardkv.backup import cut
-from shardkv.backup.following import end_tracker, follow, series_upkeep, series_writer, successor
+from shardkv.backup.following import end_tracker, follow, promotion_watch, series_upkeep, series_writer
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
@@ -111,7 +111,7 @@ STANDBY_REMOVALS = {
         BOTH,
         (follow.follow, "holds_lock = False\n        read_records()", "holds_lock = False"),
     ),
-    "Y7/copy": (_REHEARSAL, BOTH, (successor.judge, "if not record.id:", "if True:")),
+    "Y7/copy": (_REHEARSAL, BOTH, (promotion_watch.judge, "if not record.id:", "if True:")),
     "Y7/lag": (
         "source_sees_a_promotion_in_a_location_that_always_lags",
         BOTH,
@@ -134,18 +134,18 @@ STANDBY_REMOVALS = {
     "Y7/later": (
         "source_is_reopened_before_its_standby_is_promoted",
         BOTH,
-        (successor.judge, "role.since_by_old_rule", "role.since"),
+        (promotion_watch.judge, "role.since_by_old_rule", "role.since"),
     ),
     "Y7/taken-over": (
         "source_takes_over_again_from_its_promoted_standby",
         OLD,
-        (successor.judge, "is_taken_over(role.taken_over,", "is_taken_over({},"),
-        (successor.judge, "and is_mutual", "and False"),  # the claim of the switch would cover it
+        (promotion_watch.judge, "is_taken_over(role.taken_over,", "is_taken_over({},"),
+        (promotion_watch.judge, "and is_mutual", "and False"),  # the claim of the switch would cover it
     ),
     "Y7/mutual": (
         "both_sites_are_promoted_after_an_interrupted_switch",
         "stopped each other",
-        (successor.judge, "and is_mutual", "and False"),
+        (promotion_watch.judge, "and is_mutual", "and False"),
     ),
     "Y7/withdrawn": (
         "promotion_is_undone_before_the_source_hears_of_it",
@@ -184,11 +184,15 @@ STANDBY_REMOVALS = {
         (PromotionRecords.refresh, "self._list()", "pass"),
     ),
     "Y7/rehearsal": (_REHEARSAL, "A rehearsal has", (promotion.promote, "if not is_rehearsal:", "if True:")),
-    "Y7/old-record": ("promotion_of_0_8_0_keeps_its_rule", "An upgrade", (successor.judge, "== tag", "== record.tag")),
+    "Y7/old-record": (
+        "promotion_of_0_8_0_keeps_its_rule",
+        "An upgrade",
+        (promotion_watch.judge, "== tag", "== record.tag"),
+    ),
     "Y7/old-reopening": (
         "reopening_by_0_8_0_keeps_its_rule",
         "An upgrade",
-        (successor.judge, "role.since_by_old_rule", "0"),
+        (promotion_watch.judge, "role.since_by_old_rule", "0"),
     ),
     "Y7/by-hand": ("writes_are_stopped_by_hand", BOTH, (role_changes.resume, "role.is_stopped_by_hand", "True")),
     "Y8": (_SWITCH, "is lost", (_Switch.hand_over, _LAST_WAIT, "self._freeze(theirs)")),

@@ -1,6 +1,6 @@
 """How a source learns that a standby has replaced it, and stops. shardkv/standby/STANDBY.md has the rules Y7 and Y8.
 
-Invariant: no failure of `SuccessorWatch` keeps a moment from being stored.
+Invariant: no failure of `PromotionWatch` keeps a moment from being stored.
 """
 
 import time
@@ -87,7 +87,7 @@ def heed(cluster: Cluster, role: RoleDocument, record: PromotionRecord, tag: byt
     return ""
 
 
-class SuccessorWatch:
+class PromotionWatch:
     """What `backup follow` does for standbys."""
 
     def __init__(self, cluster: Cluster, objects: Objects, every_s: float) -> None:
