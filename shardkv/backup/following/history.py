@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import caches_of, connect, saved_keyspaces
 from shardkv.backup.following.retention_holds import end_own_holds, is_foreign, tag_of
-from shardkv.backup.following.series_upkeep import newest_series
+from shardkv.backup.following.series_maintenance import newest_series
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.repository import Location, open_objects

@@ -18,8 +18,8 @@ import psutil
 import pytest
 
 from shardkv.backup import Differences, list_backups, list_periods, prune_backups, unlock_backups, verify_backups
-from shardkv.backup.following import series_upkeep
-from shardkv.backup.following.series_upkeep import newest_series
+from shardkv.backup.following import series_maintenance
+from shardkv.backup.following.series_maintenance import newest_series
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.location.encrypted import EncryptedObjects
 from shardkv.backup.location.key_file import with_key
@@ -579,13 +579,13 @@ def test_it_continues_its_own_changes_in_an_encrypted_directory(world, tmp_path,
         changes = StoredChanges(open_objects(with_key(location, key)))
         return {each.reader for each in newest_series(changes, world.admin.status().cluster_id).values()}
 
-    location, key, ended = tmp_path / "vault", write_key(tmp_path / "key"), Mock(wraps=series_upkeep.end_holds)
+    location, key, ended = tmp_path / "vault", write_key(tmp_path / "key"), Mock(wraps=series_maintenance.end_holds)
     with monkeypatch.context() as patch:
         if first_release == "0.8.0":
             patch.setattr(EncryptedObjects, "_claim_for_follow", lambda self: None, raising=False)
         with following(world, location, key_file=key):
             [first] = readers()
-    monkeypatch.setattr(series_upkeep, "end_holds", ended)
+    monkeypatch.setattr(series_maintenance, "end_holds", ended)
     with following(world, location, key_file=key) as moment:
         assert not [each for each in moment.reports if "is a copy" in each.notice]
         if first_release == "0.8.0":

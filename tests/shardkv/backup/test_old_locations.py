@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from shardkv.backup.following.series_upkeep import check_series
+from shardkv.backup.following.series_maintenance import check_series
 from shardkv.backup.location import s3 as s3_module
 from shardkv.backup.location import series, series_parts
 from shardkv.backup.location.changes_format import Stored, encode_object, sized

@@ -4,7 +4,7 @@ from shardkv.backup.create import _BackupRun
 from shardkv.backup.cut import CutBudget
 from shardkv.backup.followers import Followers
 from shardkv.backup.following.follow import BackupFollower
-from shardkv.backup.following.series_upkeep import back_up_series, start_series
+from shardkv.backup.following.series_maintenance import back_up_series, start_series
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.location.series import StoredChanges

@@ -1,7 +1,7 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
 from shardkv.backup import cut
-from shardkv.backup.following import end_tracker, follow, promotion_watch, series_upkeep, series_writer
+from shardkv.backup.following import end_tracker, follow, promotion_watch, series_maintenance, series_writer
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
@@ -324,7 +324,7 @@ STANDBY_REMOVALS = {
     "Y20/follow": (
         _PUT_BACK,
         GIVEN_UP,
-        (series_upkeep.resume_series, "(reason := why_no_proof(", "0 and (reason := why_no_proof("),
+        (series_maintenance.resume_series, "(reason := why_no_proof(", "0 and (reason := why_no_proof("),
         (
             pausing.reason_to_pause,
             'history == "forked"',
