@@ -11,7 +11,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.write_batch import Text, pack_text
 lazy from shardkv.backup.cluster import RETRIED, Cluster
 lazy from shardkv.backup.create import checked_keyspaces, create
-lazy from shardkv.backup.following.follow import Following, Stop, follow
+lazy from shardkv.backup.following.follow import FollowOptions, Stop, follow
 lazy from shardkv.backup.following.history import unfollow, unfollow_location
 lazy from shardkv.backup.location.format import SavedKeyspace
 lazy from shardkv.backup.location.key_file import KeyFile, with_key
@@ -125,7 +125,7 @@ class BackupCalls:
         With glibc, it needs less memory if the program starts with `MALLOC_ARENA_MAX=1`.
         """
         location = with_key(location, key_file)
-        how = Following.checked(every, keep, keyspaces, wait_for_lock=wait_for_lock)
+        how = FollowOptions.checked(every, keep, keyspaces, wait_for_lock=wait_for_lock)
         how = dataclasses.replace(how, location_id=location_id or "", rotates_ends=rotate_ends)
         follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
 

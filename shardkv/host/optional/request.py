@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.backup.following.follow import Following
+from shardkv.backup.following.follow import FollowOptions
 from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
 from shardkv.backup.location.new_location import check_outside_data, refusal_if_remote
 from shardkv.backup.location.s3_address import S3Address
@@ -163,7 +163,7 @@ def _check_settings(service: ServiceRecord) -> None:
             hint="A location is encrypted from its first backup on, or never. Choose another one.",
         )
     if service.name == "follow":
-        Following.checked(service.every_s, FOLLOW_KEEP_S, None)
+        FollowOptions.checked(service.every_s, FOLLOW_KEEP_S, None)
     if service.name == "backup":
         described = service.schedule.isprintable() and output_of("systemd-analyze", "calendar", "--", service.schedule)
         if not described or "never" in described:
