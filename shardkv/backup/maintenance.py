@@ -50,10 +50,10 @@ def list_periods(
     on_progress = on_progress or ignore
     objects, problems = open_objects(with_key(location, key_file), on_progress), list[str]()
     changes = StoredChanges(objects)
-    stretches = changes.stretches(Repository(objects), problems) if changes.series else []
+    windows = changes.windows(Repository(objects), problems) if changes.series else []
     for problem in problems:
         on_progress(Progress("verifying", warning=problem))
-    return changes.periods(stretches)
+    return changes.periods(windows)
 
 
 def _check(repository: Repository, id: str, error_of: Callable[[SavedFile], StorageError | None]) -> Backup | None:

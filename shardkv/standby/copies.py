@@ -70,9 +70,9 @@ class KeyspaceCopy:
 def _state_at(saved: SavedStates, keyspace: str, mark: str) -> KeyspaceState | None:
     """A time alone might select the mark of another series or cluster."""
     stored = stored_as(mark)
-    for stretch in saved.stretches:
-        if stretch.marks[0].series == stored.series and stored in stretch.marks:
-            state = saved.in_stretch(stretch, keyspace, stored.taken_ms)
+    for window in saved.windows:
+        if window.marks[0].series == stored.series and stored in window.marks:
+            state = saved.in_window(window, keyspace, stored.taken_ms)
             if state is not None and state.moment is not None and state.moment.objects[-1] == stored:
                 return state
     return None

@@ -54,7 +54,7 @@ SORTED_NUMBER_MAX = 900_000_000
 
 
 @dataclass(frozen=True)
-class Moment:
+class RestorableMoment:
     """A mark, with the backup and the objects that restore it. The last object has the mark."""
 
     manifest: Manifest
@@ -65,7 +65,7 @@ class Moment:
 
 
 @dataclass(frozen=True)
-class Stretch:
+class RecoveryWindow:
     """Marks that can all be restored, without a gap in time, and the unbroken run of objects that has them."""
 
     header: ChangesHeader
@@ -298,13 +298,13 @@ class StoredChanges:
             run = changes._run_up_to(last)
         return None
 
-    def stretches(self, repository: Repository, problems: list[str]) -> list[Stretch]:
+    def windows(self, repository: Repository, problems: list[str]) -> list[RecoveryWindow]:
         """Return the times that can be restored, oldest series first. Adds to `problems` why others cannot."""
 
-        def of_series(series: str) -> list[Stretch]:
-            found: list[Stretch] = []
+        def of_series(series: str) -> list[RecoveryWindow]:
+            found: list[RecoveryWindow] = []
             try:
-                found += self._stretches_of(repository, series, problems)
+                found += self._windows_of(repository, series, problems)
             except Outage:
                 raise
             except StorageError as error:
@@ -315,9 +315,9 @@ class StoredChanges:
         problems += [f"{self.location}/{stored.name} is damaged." for stored in sorted(self.damaged)]
         if self.series:
             repository.readable_manifests()  # once, instead of in each thread
-        return [stretch for found in read_ahead(of_series, self.series) for stretch in found]
+        return [window for found in read_ahead(of_series, self.series) for window in found]
 
-    def _stretches_of(self, repository: Repository, series: str, problems: list[str]) -> Iterator[Stretch]:
+    def _windows_of(self, repository: Repository, series: str, problems: list[str]) -> Iterator[RecoveryWindow]:
         """A header that turns out to be unusable splits its run, as if it were known to be damaged."""
         runs = self.runs(series)[::-1]
         while runs:
@@ -325,7 +325,7 @@ class StoredChanges:
             try:
                 marks = self._restorable(repository, run)
                 yield from [
-                    Stretch(self.header(some[0]), some, run, to_ms) for some, to_ms in self._without_gaps(marks)
+                    RecoveryWindow(self.header(some[0]), some, run, to_ms) for some, to_ms in self._without_gaps(marks)
                 ]
             except BackupDamage as error:
                 at = next(at for at, stored in enumerate(run) if self._unusable.get(stored) is error)
@@ -373,49 +373,51 @@ class StoredChanges:
         number = number_of(manifest.id)
         return marks[bisect_left(marks, number, key=lambda stored: number_of(self._mark(stored).backup)) :]
 
-    def mark_of(self, stretch: Stretch, index: int) -> tuple[Mark, int]:
-        """Return one of the `stretch.marks`, and the last time at which it was the state of its keyspaces."""
-        stored = stretch.marks[index]
-        is_last = stored == stretch.marks[-1]
-        quiet_ms = stretch.to_ms if is_last else stretch.marks[index + 1].quiet_ms
+    def mark_of(self, window: RecoveryWindow, index: int) -> tuple[Mark, int]:
+        """Return one of the `window.marks`, and the last time at which it was the state of its keyspaces."""
+        stored = window.marks[index]
+        is_last = stored == window.marks[-1]
+        quiet_ms = window.to_ms if is_last else window.marks[index + 1].quiet_ms
         return self._mark(stored), max(stored.taken_ms, quiet_ms)
 
-    def periods(self, stretches: Iterable[Stretch]) -> list[Period]:
-        """Describe stretches, oldest first. The keyspaces that have the same times share a period."""
-        by_times = defaultdict[tuple[int, int, str], list[Stretch]](list)
-        for stretch in stretches:
-            by_times[stretch.from_ms, stretch.to_ms, stretch.cluster_id].append(stretch)
+    def periods(self, windows: Iterable[RecoveryWindow]) -> list[Period]:
+        """Describe recovery windows, oldest first. The keyspaces that have the same times share a period."""
+        by_times = defaultdict[tuple[int, int, str], list[RecoveryWindow]](list)
+        for window in windows:
+            by_times[window.from_ms, window.to_ms, window.cluster_id].append(window)
         return [
             Period(
                 *times,
-                keyspaces=sorted({name for stretch in same for name in stretch.keyspaces}),
-                moments=len({stored.taken_ms for stretch in same for stored in stretch.marks}),
+                keyspaces=sorted({name for window in same for name in window.keyspaces}),
+                moments=len({stored.taken_ms for window in same for stored in window.marks}),
                 bytes=sum(map(self._size, same)),
             )
             for times, same in sorted(by_times.items())
         ]
 
-    def _size(self, stretch: Stretch) -> int:
-        start = self._mark(stretch.marks[0]).first
-        return sum(self.sizes[stored] for stored in stretch.run if start <= stored.number <= stretch.marks[-1].number)
+    def _size(self, window: RecoveryWindow) -> int:
+        start = self._mark(window.marks[0]).first
+        return sum(self.sizes[stored] for stored in window.run if start <= stored.number <= window.marks[-1].number)
 
-    def moment(self, repository: Repository, stretch: Stretch, at_ms: int, id: str | None = None) -> Moment | None:
+    def moment(
+        self, repository: Repository, window: RecoveryWindow, at_ms: int, id: str | None = None
+    ) -> RestorableMoment | None:
         """Return the last mark up to a time, on top of backup `id` or the newest possible one. None: there is none.
 
-        Requires: the stretch has started by then.
+        Requires: the recovery window has started by then.
         """
-        count = bisect_right(stretch.marks, at_ms, key=lambda stored: stored.taken_ms)
-        last = stretch.marks[:count][-1]
-        mark, last_ms = self.mark_of(stretch, count - 1)
-        run = stretch.run[: last.number - stretch.run[0].number + 1]
+        count = bisect_right(window.marks, at_ms, key=lambda stored: stored.taken_ms)
+        last = window.marks[:count][-1]
+        mark, last_ms = self.mark_of(window, count - 1)
+        run = window.run[: last.number - window.run[0].number + 1]
         for manifest in reversed([*self._bases(repository, run)]):
             is_possible = _is_before(manifest, mark) and id in (None, manifest.id)
             is_possible = is_possible and kinship(manifest.starts, self.header(last).starts) != "forked"  # F17
             if is_possible and (first := self._first_needed(manifest, run)) is not None:
-                return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
+                return RestorableMoment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None
 
-    def drops(self, moment: Moment) -> list[StoredDrop]:
+    def drops(self, moment: RestorableMoment) -> list[StoredDrop]:
         """Return the drops up to a moment that its backup may lack."""
         drops = [*moment.mark.dropping]
         first, number = moment.objects[0].number, moment.objects[-1].number
@@ -428,7 +430,7 @@ class StoredChanges:
             number = header.last_drops
         return drops
 
-    def documents(self, moment: Moment) -> dict[str, bytes] | None:
+    def documents(self, moment: RestorableMoment) -> dict[str, bytes] | None:
         """Return the users and settings of a moment. None: an earlier release has stored it, without them."""
         if not moment.mark.documents_in:
             return moment.mark.documents

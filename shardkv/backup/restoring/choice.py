@@ -204,7 +204,7 @@ def _check_cluster(
         return
     latest = {(each.cluster_id, bool(each.files)): each for each in saved.backups}
     backups = sorted(latest.values(), key=lambda each: each.id)
-    followed = [each for each in saved.clusters() if saved.stretches_of(each)]
+    followed = [each for each in saved.clusters() if saved.windows_of(each)]
     choices = [*(_backup_choice(each, cluster_id) for each in backups), *_latest_choices(saved, followed, cluster_id)]
     raise InvalidArgument(
         f"The newest backup in {saved.location} {reason}.",
@@ -235,7 +235,7 @@ def _check_losses(
         return
     if can_put_back:
         choices.insert(0, "  --lost   only the lost keys, as before the loss; all later writes stay")
-    elif saved.stretches_of(states[0].backup.cluster_id) and not insisting.startswith("--at latest"):
+    elif saved.windows_of(states[0].backup.cluster_id) and not insisting.startswith("--at latest"):
         choices.insert(0, "  --at latest   the newest stored state, with any keys that were put back since")
     raise InvalidArgument(
         f"The newest {'moment' if any(state.moment for state in states) else 'backup'} in {saved.location} was taken "
@@ -325,15 +325,15 @@ def choose_moment(
     end = time.monotonic() + cluster.timeout_s
     for attempt in itertools.count():
         now_ms, saved = time.time_ns() // 1_000_000, saved_states(cluster, location)
-        stretches = [each for each in saved.stretches if keyspace in (None, *each.keyspaces)]
+        windows = [each for each in saved.windows if keyspace in (None, *each.keyspaces)]
         id = None if id is None else saved.repository.find(id)
         cluster_id = _followed_cluster(cluster, saved) if id is None else saved.repository.manifest(id).cluster_id
-        own = [each for each in stretches if each.cluster_id == cluster_id]
+        own = [each for each in windows if each.cluster_id == cluster_id]
         states = {
             name: state
             for each in own
             for name in each.keyspaces
-            if each.has(at_ms) and keyspace in (None, name) and (state := saved.in_stretch(each, name, at_ms, id))
+            if each.has(at_ms) and keyspace in (None, name) and (state := saved.in_window(each, name, at_ms, id))
         }
         due = {name for each in own if each.to_ms < at_ms <= now_ms <= each.until_ms for name in each.keyspaces}
         if not {name for name in due if keyspace in (None, name)} - states.keys() or time.monotonic() > end:
@@ -354,7 +354,7 @@ def choose_moment(
 
 def _followed_cluster(cluster: Cluster, saved: SavedStates) -> str:
     """Return the cluster whose changes are meant: the only one that has stored any key, or else this one."""
-    followed = [*dict.fromkeys(stretch.cluster_id for stretch in saved.stretches)]
+    followed = [*dict.fromkeys(window.cluster_id for window in saved.windows)]
     owners = saved.with_data(saved.clusters())
     if len(followed) == 1 and followed[0] in owners:
         return followed[0]
@@ -364,21 +364,21 @@ def _followed_cluster(cluster: Cluster, saved: SavedStates) -> str:
 def _no_moment(
     saved: SavedStates, cluster_id: str, at_ms: int, shown: str, id: str | None, keyspace: str | None
 ) -> InvalidArgument:
-    stretches = [each for each in saved.stretches if keyspace in (None, *each.keyspaces)]
-    moments = [saved.changes.moment(saved.repository, each, at_ms) for each in stretches if each.has(at_ms)]
+    windows = [each for each in saved.windows if keyspace in (None, *each.keyspaces)]
+    moments = [saved.changes.moment(saved.repository, each, at_ms) for each in windows if each.has(at_ms)]
     if others := {moment.manifest.id: _backup_choice(moment.manifest, "") for moment in moments if moment}:
         reason = "Only another cluster's changes" if id is None else f"Not backup {id}, but only others"
         latest = _latest_choices(saved, [cluster_id], "") if saved.backups_of(cluster_id) else []
         hint = choose_one([*others.values(), *latest])
         return InvalidArgument(f"{reason} in {saved.location} reach {shown}.", hint=hint)
-    periods = [*dict.fromkeys(f"  {format_time(each.from_ms)} to {format_time(each.to_ms)}" for each in stretches)]
+    periods = [*dict.fromkeys(f"  {format_time(each.from_ms)} to {format_time(each.to_ms)}" for each in windows)]
     what = "moment" if keyspace is None else f"moment of keyspace {keyspace!r}"
     lines = (
         ["These times can be restored:", *periods[-PERIODS_SHOWN:]]
         if periods
         else ["Only times at which `backup follow` ran can be restored."]
     )
-    if earlier := [each.to_ms for each in stretches if each.cluster_id == cluster_id and each.to_ms < at_ms]:
+    if earlier := [each.to_ms for each in windows if each.cluster_id == cluster_id and each.to_ms < at_ms]:
         lines.append(f"For the last moment before that time, pass `--at {format_time(max(earlier))}`.")
     alternatives = "`--at latest` restores the newest state, and --id any of `shardkv backup list LOCATION`."
     lines += [*saved.problems[:1], alternatives]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from shardkv.backup.location.changes_format import Stored
-from shardkv.backup.location.series import Stretch
+from shardkv.backup.location.series import RecoveryWindow
 from shardkv.backup.restoring.choice import Choice, choose_one
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates, states_of
 from shardkv.backup.results import OnProgress, Progress
@@ -17,7 +17,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import Limits
 
 SHOWN_MAX = 3
-"""Of the backups, and of the moments of each kind in a stretch."""
+"""Of the backups, and of the moments of each kind in a recovery window."""
 
 
 def has_other_states(choice: Choice) -> bool:
@@ -26,7 +26,7 @@ def has_other_states(choice: Choice) -> bool:
 
 def _has_changes(saved: SavedStates) -> bool:
     try:
-        return bool(saved.stretches)
+        return bool(saved.windows)
     except StorageError:  # the choice has warned of that
         return False
 
@@ -55,13 +55,13 @@ def refuse_if_others_have_keys(
                     yield state.taken_ms, f"{option}   may have some. {error.message}"
 
     clusters = {state.backup.cluster_id for state in choice.states} or {*saved.clusters()}
-    stretches = [each for each in saved.stretches if each.cluster_id in clusters] if _has_changes(saved) else []
+    windows = [each for each in saved.windows if each.cluster_id in clusters] if _has_changes(saved) else []
     moments = (
         state
-        for stretch in reversed(stretches)
-        for name in stretch.keyspaces
+        for window in reversed(windows)
+        for name in window.keyspaces
         if keyspace in (None, name)
-        for state in _likely_moments(saved, stretch, name, prefix, limits, on_progress)
+        for state in _likely_moments(saved, window, name, prefix, limits, on_progress)
     )
     backups = (state for backup in reversed(saved.backups) for state in states_of(backup))
     if found := [each for states in (moments, backups) for each in islice(choices(states), SHOWN_MAX)]:
@@ -74,14 +74,14 @@ def refuse_if_others_have_keys(
 
 
 def _likely_moments(
-    saved: SavedStates, stretch: Stretch, keyspace: str, prefix: bytes, limits: Limits, on_progress: OnProgress
+    saved: SavedStates, window: RecoveryWindow, keyspace: str, prefix: bytes, limits: Limits, on_progress: OnProgress
 ) -> Iterator[KeyspaceState]:
-    """Yield, newest first, the last moment of a stretch, some before deletes, and some after writes that still live."""
+    """Yield, newest first, the last moment of a window, some before deletes, and some after writes that still live."""
     now_ms, done = time.time_ns() // 1_000_000, 0
     left = {"delete": SHOWN_MAX, "put": SHOWN_MAX}
 
     def moment(index: int) -> Iterator[KeyspaceState]:
-        if state := saved.in_stretch(stretch, keyspace, saved.changes.mark_of(stretch, index)[1]):
+        if state := saved.in_window(window, keyspace, saved.changes.mark_of(window, index)[1]):
             yield state
 
     def kinds_in(stored: Stored) -> set[str]:
@@ -94,11 +94,11 @@ def _likely_moments(
             if key.startswith(prefix) and not 0 < expiry_ms <= now_ms
         }
 
-    yield from moment(len(stretch.marks) - 1)
-    first = stretch.run[0].number
-    for index in reversed(range(len(stretch.marks))):
-        start = stretch.marks[index - 1].number + 1 if index else first
-        objects = stretch.run[start - first : stretch.marks[index].number + 1 - first]
+    yield from moment(len(window.marks) - 1)
+    first = window.run[0].number
+    for index in reversed(range(len(window.marks))):
+        start = window.marks[index - 1].number + 1 if index else first
+        objects = window.run[start - first : window.marks[index].number + 1 - first]
         kinds = {kind for stored in objects for kind in kinds_in(stored)}
         on_progress(Progress("replaying", done := done + sum(each.size for each in objects)))
         for kind, at in ("put", index), ("delete", index - 1):

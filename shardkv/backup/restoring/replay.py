@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from shardkv.backup.background import read_ahead
 from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Stored, StoredDrop, encode_frame
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, SavedShard, number_of
-from shardkv.backup.location.series import Moment, StoredChanges
+from shardkv.backup.location.series import RestorableMoment, StoredChanges
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import StorageError
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB, Limits
@@ -118,7 +118,7 @@ class ReplayedShard(SavedShard, frozen=True):
 class ChangesReplay:
     """`manifest` describes the moments, which are of one cluster. Its shards have their later rows after `load`."""
 
-    def __init__(self, changes: StoredChanges, moments: Mapping[str, Moment], spool: Spool) -> None:
+    def __init__(self, changes: StoredChanges, moments: Mapping[str, RestorableMoment], spool: Spool) -> None:
         self._changes = changes
         self._moments = moments
         self._rows: dict[str, list[LaterRows]] = {}
@@ -141,7 +141,7 @@ class ChangesReplay:
             omitted=[],
         )
 
-    def _replayed(self, saved: SavedKeyspace, moment: Moment, spool: Spool) -> SavedKeyspace:
+    def _replayed(self, saved: SavedKeyspace, moment: RestorableMoment, spool: Spool) -> SavedKeyspace:
         drops = self._changes.drops(moment)
         last_version = max(moment.mark.keyspaces[saved.name].last)
         shards: list[SavedShard] = []

@@ -12,7 +12,7 @@ from shardkv.backup.location.changes_format import Stored, Versions
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, number_of
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
-from shardkv.backup.location.series import Moment, StoredChanges, Stretch
+from shardkv.backup.location.series import RecoveryWindow, RestorableMoment, StoredChanges
 from shardkv.backup.location.series_ends import lost_ends
 from shardkv.backup.location.series_parts import changes_to_restore
 from shardkv.backup.restoring.replay import ChangesReplay, Spool
@@ -28,9 +28,9 @@ class KeyspaceState:
 
     keyspace: str
     backup: Manifest
-    moment: Moment | None = None
+    moment: RestorableMoment | None = None
     term_min: int = 0
-    """Of a moment: the highest `term_min` of the keyspace's shards, which is the same throughout a stretch."""
+    """Of a moment: the highest `term_min` of the keyspace's shards, which is the same throughout a recovery window."""
 
     @property
     def taken_ms(self) -> int:
@@ -83,7 +83,7 @@ class SavedStates:
         self.location = objects.location
         self.repository = Repository(objects)
         self.problems: list[str] = []
-        """Why some changes cannot be restored. `stretches` adds them."""
+        """Why some changes cannot be restored. `windows` adds them."""
         self.unreadable: dict[str, StorageError] = {}
         """The backups that may be intact, but whose manifests could not be read. `backups` adds them."""
 
@@ -94,10 +94,10 @@ class SavedStates:
         return changes_to_restore(self._objects, self.repository, self._marks)
 
     @cached_property
-    def stretches(self) -> list[Stretch]:
+    def windows(self) -> list[RecoveryWindow]:
         changes = self.changes
         self.repository = Repository(self._objects)  # listed after the changes, it has all that they build on
-        return changes.stretches(self.repository, self.problems)
+        return changes.windows(self.repository, self.problems)
 
     @cached_property
     def backups(self) -> list[Manifest]:
@@ -115,7 +115,7 @@ class SavedStates:
 
     def all_problems(self) -> list[str]:
         """Return why something later than the latest state may have been stored."""
-        _ = self.stretches  # reading them finds the problems
+        _ = self.windows  # reading them finds the problems
         lost = lost_ends(self.changes.ends.values(), self.changes.series, self.repository)
         problems = [*lost.values(), *self.problems]
         usable = [number_of(backup.id) for backup in self.backups]
@@ -156,16 +156,16 @@ class SavedStates:
     def backups_of(self, cluster_id: str) -> list[Manifest]:
         return [backup for backup in self.backups if backup.cluster_id == cluster_id]
 
-    def stretches_of(self, cluster_id: str) -> list[Stretch]:
-        return [stretch for stretch in self.stretches if stretch.cluster_id == cluster_id]
+    def windows_of(self, cluster_id: str) -> list[RecoveryWindow]:
+        return [window for window in self.windows if window.cluster_id == cluster_id]
 
-    def in_stretch(self, stretch: Stretch, keyspace: str, at_ms: int, id: str | None = None) -> KeyspaceState | None:
+    def in_window(
+        self, window: RecoveryWindow, keyspace: str, at_ms: int, id: str | None = None
+    ) -> KeyspaceState | None:
         """Return the last moment up to a time, on top of backup `id` or the newest possible one."""
-        moment = self.changes.moment(self.repository, stretch, at_ms, id)
+        moment = self.changes.moment(self.repository, window, at_ms, id)
         return (
-            None
-            if moment is None
-            else KeyspaceState(keyspace, moment.manifest, moment, stretch.identities[keyspace][1])
+            None if moment is None else KeyspaceState(keyspace, moment.manifest, moment, window.identities[keyspace][1])
         )
 
     def last(
@@ -181,11 +181,11 @@ class SavedStates:
             is_in_time = not until_ms or state.taken_ms <= until_ms
             return is_same and is_in_time and (before is None or state.is_before(before))
 
-        stretches = [each for each in self.stretches_of(cluster_id) if keyspace in each.keyspaces]
+        windows = [each for each in self.windows_of(cluster_id) if keyspace in each.keyspaces]
         moments = (
             state
-            for each in reversed(stretches)
-            if (state := self.in_stretch(each, keyspace, each.to_ms)) and fits(state, each.identities[keyspace][0])
+            for each in reversed(windows)
+            if (state := self.in_window(each, keyspace, each.to_ms)) and fits(state, each.identities[keyspace][0])
         )
         backups = (
             state
@@ -206,7 +206,7 @@ class SavedStates:
             return []
         later = [
             each
-            for each in self.stretches_of(cluster_id)
+            for each in self.windows_of(cluster_id)
             if each.from_ms <= until_ms and each.to_ms >= backups[-1].taken_ms
         ]
         names = {*(each.name for each in backups[-1].keyspaces), *backups[-1].omitted}
@@ -221,7 +221,7 @@ class SavedStates:
         return [state for name in self.keyspaces(cluster_id) if (state := self.last(cluster_id, name))]
 
     def last_ms(self, cluster_id: str) -> int:
-        moments = [stretch.to_ms for stretch in self.stretches_of(cluster_id)]
+        moments = [window.to_ms for window in self.windows_of(cluster_id)]
         return max([*moments, *(backup.taken_ms for backup in self.backups_of(cluster_id))])
 
     def has_data(self, cluster_id: str) -> bool:

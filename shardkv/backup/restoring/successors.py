@@ -45,7 +45,7 @@ def _successors(saved: SavedStates, cluster_id: str, own: RoleDocument) -> set[s
     records.refresh(lists=True)
     if not records.standing:
         return set()
-    marks = [stretch.marks[-1] for stretch in saved.stretches_of(cluster_id)]
+    marks = [window.marks[-1] for window in saved.windows_of(cluster_id)]
     mark = saved.changes.header(max(marks, key=lambda stored: stored.taken_ms)).mark if marks else None
     last = (mark and mark.role) or MarkedRole()
     return {each.standby for each in records.standing if not _has_ended(each, last, own)}

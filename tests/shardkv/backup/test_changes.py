@@ -60,10 +60,10 @@ def add_object(location, stored, header, frames):
 def moments(location):
     """Return the moments that can be restored, after loading each."""
     changes, repository, found = StoredChanges(Directory(str(location))), Repository(Directory(str(location))), []
-    for stretch in changes.stretches(repository, []):
-        for mark in stretch.marks:
-            found.append(changes.moment(repository, stretch, mark.taken_ms))
-            ChangesReplay(changes, dict.fromkeys(stretch.keyspaces, found[-1]), Spool()).load(
+    for window in changes.windows(repository, []):
+        for mark in window.marks:
+            found.append(changes.moment(repository, window, mark.taken_ms))
+            ChangesReplay(changes, dict.fromkeys(window.keyspaces, found[-1]), Spool()).load(
                 ["hashed", "ranged"], b"", ignore
             )
     assert sum(period.moments for period in list_periods(location)) == len(found)
@@ -195,7 +195,7 @@ def test_a_prune_after_the_listing_costs_only_the_times_that_it_deletes(location
     repository.readable_manifests()
     prune_backups(location, keep=1)
     problems = []
-    assert [mark.number for each in changes.stretches(repository, problems) for mark in each.marks] == [4, 5]
+    assert [mark.number for each in changes.windows(repository, problems) for mark in each.marks] == [4, 5]
     assert not problems
 
 
@@ -349,9 +349,9 @@ def test_a_damaged_record_of_the_ends_costs_only_the_last_idle_times(tmp_path):
 def test_changes_on_s3_are_read_at_once_with_one_request_each(s3):
     s3.load(GOLDEN_CHANGES)
     changes, repository = StoredChanges(open_objects(LOCATION)), Repository(open_objects(LOCATION))
-    [stretch] = changes.stretches(repository, [])
-    moment = changes.moment(repository, stretch, stretch.to_ms, repository.ids[0])
+    [window] = changes.windows(repository, [])
+    moment = changes.moment(repository, window, window.to_ms, repository.ids[0])
     requests, together = [], threading.Barrier(len(moment.objects), timeout=30)
     s3.fault = lambda method, key: (together.wait(), requests.append(method))[1]
-    ChangesReplay(changes, dict.fromkeys(stretch.keyspaces, moment), Spool()).load(stretch.keyspaces, b"", ignore)
+    ChangesReplay(changes, dict.fromkeys(window.keyspaces, moment), Spool()).load(window.keyspaces, b"", ignore)
     assert requests == ["GET"] * 4
