@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from shardkv.backup.restoring.failure_hints import how_to_continue, how_to_free
 from shardkv.backup.restoring.staging import DROP_WAIT_S
-from shardkv.backup.restoring.way_out import how_to_continue, how_to_free
 from shardkv.control.commands.restore import stagings
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.topology.remedies import Advice, advice_of, advised

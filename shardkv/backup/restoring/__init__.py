@@ -13,7 +13,7 @@
     lasting_size       what remains of a shard after compactions, at least, and whether it has a key
     upload             sends the shards to their nodes
     refill_meter       measures how far their followers have come
-    way_out            says how to continue after a failure, and how to free what it took
+    failure_hints      says how to continue after a failure, and how to free what it took
     switch             asks the nodes what they serve, before and after the swap
     some_keys          the restores of a prefix and of lost keys, and dry runs
     saved_keys         reads the keys of a state, through the keyspace of `scratch`

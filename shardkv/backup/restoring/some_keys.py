@@ -6,6 +6,7 @@ from functools import partial
 
 import msgspec
 
+from shardkv.backup.restoring.failure_hints import how_to_continue
 from shardkv.backup.restoring.layer_keys import check_migrations, note_written, repair_restored
 from shardkv.backup.restoring.lost_keys import LostKeys
 from shardkv.backup.restoring.lost_shards import LostShards
@@ -13,7 +14,6 @@ from shardkv.backup.restoring.put_back import Listeners, only_needed, put_back, 
 from shardkv.backup.restoring.saved_keys import has_saved_keys, load_other_keys, load_scratch
 from shardkv.backup.restoring.size_limits import SizeWarnings, limit_of, saved_size
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
-from shardkv.backup.restoring.way_out import how_to_continue
 from shardkv.backup.results import Progress, Restored
 from shardkv.control.commands.losses import require_underlays
 from shardkv.errors import InvalidArgument

@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from shardkv.backup.restoring import switch
+from shardkv.backup.restoring.failure_hints import add_failure_hints, how_to_continue, how_to_free
 from shardkv.backup.restoring.saved_keys import has_saved_keys
 from shardkv.backup.restoring.size_limits import SizeWarnings, missing_caches, unset_limits
 from shardkv.backup.restoring.staging import Stagings, batches
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
-from shardkv.backup.restoring.way_out import add_way_out, how_to_continue, how_to_free
 from shardkv.backup.results import Progress, Restored
 from shardkv.control.commands.restore import stagings
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, TERM_GAP, skip_terms
@@ -38,7 +38,7 @@ class WholeKeyspaces:
         if self.source.replay is not None:  # only now is the size of the changes known
             self._sizes.check_saved(topology, due)
         term_min, remedies = self._term_min(topology)
-        with self._naming_the_way_out(due):
+        with self._adding_failure_hints(due):
             owners = self._stagings.install(topology, due, term_min)
         users, names = self._restore_documents(), [target.name for target in targets]
         unreached = self.cluster.retrying(
@@ -70,7 +70,7 @@ class WholeKeyspaces:
         )
 
     @contextmanager
-    def _naming_the_way_out(self, targets: list[RestoreTarget]) -> Iterator[None]:
+    def _adding_failure_hints(self, targets: list[RestoreTarget]) -> Iterator[None]:
         """If the block fails and leaves stagings, say how to continue, and how to free them."""
         try:
             yield
@@ -80,7 +80,7 @@ class WholeKeyspaces:
                 left = {each.name for each, state in stagings(self.cluster.topology()) if state.phase == "loading"}
                 names = [name for name in names if name in left]
             if names:
-                add_way_out(error, self.source.same_state, names)
+                add_failure_hints(error, self.source.same_state, names)
             raise
         except KeyboardInterrupt:
             if names := [target.staging for target in targets if target.staging]:

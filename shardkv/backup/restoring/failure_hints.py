@@ -17,7 +17,7 @@ def how_to_free(stagings: list[str]) -> Advice:
     return advice("To free the space that it has taken, ", *drops, ".")
 
 
-def add_way_out(error: ShardKVError, option: str, stagings: list[str]) -> None:
+def add_failure_hints(error: ShardKVError, option: str, stagings: list[str]) -> None:
     """Add to the hint of an error what it does not say yet. `stagings`: those that the restore has left."""
     steps = advice_of(error).steps
     parts: list[str | Advice] = []
