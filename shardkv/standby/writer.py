@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import Cluster, Connection
 from shardkv.backup.location.changes_format import Change
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.results import Progress
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.client.core import requests

@@ -24,7 +24,7 @@ LINES = {
     "a prune deletes files": (f"{BACKUP}/prune.py", "repository.objects.delete(names[first"),
     "a backup is encrypted": (f"{BACKUP}/location/encrypted.py", "encrypted = cipher.encrypt(name, chunks)"),
     "`follow` outlasts a failure": (f"{BACKUP}/following/follow.py", "problems[name] = self._passing(error)"),
-    "a restore of a prefix deletes a key": (f"{BACKUP}/restoring/put_back.py", "self._deletes.append(key)"),
+    "a restore of a prefix deletes a key": (f"{BACKUP}/restoring/diff_restore.py", "self._deletes.append(key)"),
     "the job of a dead worker is buried": ("shardkv/queues/job_changes.py", "bury(keys, job, LEASE_ENDED, now_us)"),
     "a user is denied a key": ("shardkv/transport/security/access.py", "may {right} only keys that start with"),
 }

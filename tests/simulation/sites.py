@@ -5,7 +5,7 @@ import traceback
 from contextlib import suppress
 
 from shardkv import Admin, Client, OutcomeUnknown, SnapshotLost, TryAgain
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.standby.writer import SoleWriter
 from tests.simulation.story import FOREVER_S, SETTINGS, expect
 from tests.simulation.world import scheduler, threads

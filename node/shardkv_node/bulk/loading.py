@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from shardkv.backup.location.key_file import PlainLocation
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.results import Progress, Restored
 from shardkv.base.names import check_name
 from shardkv.base.sizing import FIRST_SHARDS

@@ -15,9 +15,9 @@
     refill_meter       measures how far their followers have come
     failure_hints      says how to continue after a failure, and how to free what it took
     switch             asks the nodes what they serve, before and after the swap
-    some_keys          the restores of a prefix and of lost keys, and dry runs
+    partial_restore    the restores of a prefix and of lost keys, and dry runs
     saved_keys         reads the keys of a state, through the keyspace of `scratch`
-    put_back           compares them with the current ones, and writes the differences (F4)
+    diff_restore       compares them with the current ones, and writes the differences (F4)
     layer_keys         repairs the tables, queues and logs among those keys
     lost_keys          chooses the states before accepted losses, and counts what they took
     lost_shards        puts that back, as files under the current ones (F8)

@@ -12,7 +12,7 @@ from typing import Any
 
 from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.restoring.choice import Choice, doubts_of, own_id
-from shardkv.backup.restoring.put_back import BATCH_KEYS, Listeners, join_rows, size_of
+from shardkv.backup.restoring.diff_restore import BATCH_KEYS, Listeners, join_rows, size_of
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates
 from shardkv.backup.restoring.switch import SEQNO_BITS
 from shardkv.backup.results import Differences

@@ -10,8 +10,8 @@ import msgspec
 
 from shardkv.backup.location.format import SavedShard
 from shardkv.backup.restoring import switch
+from shardkv.backup.restoring.diff_restore import only_needed, wait_usable
 from shardkv.backup.restoring.lasting_size import has_live_key, lasting_size
-from shardkv.backup.restoring.put_back import only_needed, wait_usable
 from shardkv.backup.restoring.scratch import Scratch
 from shardkv.backup.restoring.staging import Stagings
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget, opened

@@ -1,4 +1,4 @@
-"""`Scratch`: the temporary keyspace from which put_back.py reads the saved keys.
+"""`Scratch`: the temporary keyspace from which diff_restore.py reads the saved keys.
 
 It has one copy and accepts requests, so it can lose rows or get others, and a key that it lacks would be deleted.
 Invariant: its rows are used only if `prove`, after the last was read, has excluded each way to change them:

@@ -8,7 +8,7 @@ from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace
 from shardkv.backup.location.repository import Repository, describe
 from shardkv.backup.restoring.choice import Choice, held
-from shardkv.backup.restoring.put_back import only_needed
+from shardkv.backup.restoring.diff_restore import only_needed
 from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.restoring.request import Keyspaces, RestoreRequest
 from shardkv.backup.restoring.states import KeyspaceState

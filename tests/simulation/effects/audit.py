@@ -6,7 +6,7 @@ from functools import partial
 from itertools import count
 
 from shardkv import Admin, Client
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv_node.writes import write_queue
 from tests.simulation.effects.callers import Callers
 from tests.simulation.effects.calls import READS, WRITES

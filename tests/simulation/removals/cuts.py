@@ -8,7 +8,7 @@ from shardkv.backup.following.series_maintenance import back_up_series, start_se
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.location.series import StoredChanges
-from shardkv.backup.restoring.put_back import put_back
+from shardkv.backup.restoring.diff_restore import restore_differences
 from shardkv.backup.restoring.replay import ChangesReplay
 from shardkv.backup.restoring.scratch import Scratch
 from shardkv.backup.restoring.upload import dump_of
@@ -103,9 +103,9 @@ FOLLOW_REMOVALS = {
         LACKS,
         (StoredChanges._first_needed, "bisect_left(marks, 1, key=is_later)", "len(marks)"),
     ),
-    "F4/deletes": ("prefix_is_put_back", "wrong keys", (put_back, "writes.delete(new[0])", "pass")),
-    "F4/prefix": ("prefix_is_put_back", "wrong keys", (put_back, "(current, prefix)", '(current, b"")')),
-    "F4/proof": ("scratch_is_replaced", SUFFERED, (put_back, "    prove()", "    pass")),
+    "F4/deletes": ("prefix_is_put_back", "wrong keys", (restore_differences, "writes.delete(new[0])", "pass")),
+    "F4/prefix": ("prefix_is_put_back", "wrong keys", (restore_differences, "(current, prefix)", '(current, b"")')),
+    "F4/proof": ("scratch_is_replaced", SUFFERED, (restore_differences, "    prove()", "    pass")),
     "F4/written": (
         "scratch_is_written_to_and_moved",
         SUFFERED,

@@ -1,7 +1,7 @@
 """Ordinary bugs for the audits of effects/ to notice: (scenario, finding, edit), as in __init__.py."""
 
 from shardkv.backup import create, cut
-from shardkv.backup.restoring import put_back
+from shardkv.backup.restoring import diff_restore
 from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
 from shardkv.control.commands import sizes
 from shardkv.transactions import buffered_write
@@ -29,7 +29,10 @@ _BUGS = {
         "cache": ("What a backup has", (cut.saved_keyspaces, " or each.is_left_out", "")),
         "evicting": ("What a backup has", (cut.saved_keyspaces, "each.is_left_out", "each.evicts")),
         "partial": ("The last backup", (create.create, "if not manifest.omitted", "if True")),
-        "other-ttl": ("a restore of a prefix", (put_back.put_back, "abs_tol=SAME_TTL_S", "abs_tol=2000")),
+        "other-ttl": (
+            "a restore of a prefix",
+            (diff_restore.restore_differences, "abs_tol=SAME_TTL_S", "abs_tol=2000"),
+        ),
         "users": ("The list of users", (WholeKeyspaces._restore_documents, "self.request.users", "False")),
     },
     "rights": {

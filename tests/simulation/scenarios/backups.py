@@ -9,7 +9,7 @@ from shardkv import Client, errors
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.create import CUTS_WITHOUT_PROGRESS_MAX
 from shardkv.backup.following import retention_holds
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv_node.runtime.pacing import Pacing
 from shardkv_node.watch import history_manager
 from tests.simulation.story import Story, expect

@@ -10,7 +10,7 @@ from shardkv.backup import list_backups, list_periods, prune_backups, verify_bac
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.following import series_writer
 from shardkv.backup.location.objects import Directory
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.times import format_time
 from shardkv.client.core import watch, watch_groups
 from tests.simulation.story import Story, expect

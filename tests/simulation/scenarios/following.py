@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from shardkv import Client
 from shardkv.backup import list_backups, list_periods
 from shardkv.backup.background import BackgroundCall
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.times import format_time
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect

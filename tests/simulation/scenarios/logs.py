@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 from shardkv import AuthError, Client, InvalidArgument, KeyspaceFull
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.times import format_time
 from shardkv.logs.format import FIRST_GENERATION, LogKeys
 from shardkv.wire.appends import stand_in

@@ -7,7 +7,7 @@ from itertools import product
 from math import inf
 
 from shardkv import Client, TransactionConflict
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.transactions import attempt
 from shardkv.transactions.cluster import RELEASE_TIMEOUT_S
 from shardkv.wire.frames import WANT_NO_VALUES, Read, Write

@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import count
 
 from shardkv import AsyncClient, Client, WriteBatch
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.client.aio import queued_transaction, reservation_order, windows
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.snapshot import OpenSnapshot

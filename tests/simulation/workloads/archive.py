@@ -16,7 +16,7 @@ from shardkv.backup.background import BackgroundCall
 from shardkv.backup.location.format import ENCRYPTED
 from shardkv.backup.location.key_file import create_key_file, with_key
 from shardkv.backup.location.repository import Repository, open_objects
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.times import format_time
 from shardkv_node.watch import history_manager
 from tests.simulation.checks.history import LOSSES

@@ -2,7 +2,7 @@
 
 from shardkv import Client
 from shardkv.backup import list_periods, prune_backups
-from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv.backup.times import format_time
 from shardkv.control.commands.restore import is_scratch
 from tests.simulation.world import scheduler

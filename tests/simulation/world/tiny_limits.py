@@ -60,7 +60,7 @@ CONSTANTS = {
     "shardkv.client.core.requests": {"REQUEST_OPERATIONS": 16},
     "shardkv.backup.following.series_writer": {"OBJECT_BYTES": 2000},
     "shardkv.backup.prune": {"DELETES_PER_LOCK_CHECK": 2},
-    "shardkv.backup.restoring.put_back": {"BATCH_KEYS": 2},
+    "shardkv.backup.restoring.diff_restore": {"BATCH_KEYS": 2},
     "shardkv.backup.restoring.replay": {"SLICE_BYTES": 500, "BUFFERED_BYTES_MAX": 3000, "READ_AHEAD_BYTES": 3000},
     "shardkv.tables.queries": {"BATCH_ROWS_MAX": 4},
     **{f"shardkv.tables.{form}.bulk": {"LOAD_RECORDS": 4, "MIGRATE_RECORDS": 5} for form in FORMS},

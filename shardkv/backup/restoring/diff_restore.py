@@ -85,7 +85,7 @@ def wait_usable(db: Client[bytes], timeout_s: float) -> None:
             time.sleep(PAUSE_MIN_S)
 
 
-def put_back(
+def restore_differences(
     saved: Client[bytes],
     prove: Callable[[], None],
     current: Client[bytes] | None,

@@ -1,4 +1,4 @@
-"""`SomeKeys`: the restores that replace no keyspace: of a prefix, of lost keys, and dry runs."""
+"""`PartialRestore`: the restores that replace no keyspace: of a prefix, of lost keys, and dry runs."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -6,11 +6,11 @@ from functools import partial
 
 import msgspec
 
+from shardkv.backup.restoring.diff_restore import Listeners, only_needed, restore_differences, wait_usable
 from shardkv.backup.restoring.failure_hints import how_to_continue
 from shardkv.backup.restoring.layer_keys import check_migrations, note_written, repair_restored
 from shardkv.backup.restoring.lost_keys import LostKeys
 from shardkv.backup.restoring.lost_shards import LostShards
-from shardkv.backup.restoring.put_back import Listeners, only_needed, put_back, wait_usable
 from shardkv.backup.restoring.saved_keys import has_saved_keys, load_other_keys, load_scratch
 from shardkv.backup.restoring.size_limits import SizeWarnings, limit_of, saved_size
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
@@ -26,7 +26,7 @@ DELETES_ALL = "This deletes all its current keys with the prefix."
 """Ends the warning that comes before that. An error in `on_progress` cancels it."""
 
 
-class SomeKeys:
+class PartialRestore:
     """`if_empty`: called before any change if the restore would store no key."""
 
     def __init__(self, source: OpenChoice, if_empty: Callable[[], None] | None) -> None:
@@ -52,7 +52,7 @@ class SomeKeys:
     def _compare(
         self, topology: Topology, targets: list[RestoreTarget], divided: dict[str, list[KeyOwner]]
     ) -> Restored:
-        """Put back the keys with the prefix, or only count the differences. See put_back.py."""
+        """Put back the keys with the prefix, or only count the differences. See diff_restore.py."""
         if not self.request.dry_run:
             self.source.announce(topology, targets)
         self.source.load_changes(targets)
@@ -91,7 +91,7 @@ class SomeKeys:
                     lost = LostKeys(target.losses, target.state.versions, prefix, earlier)
                     found = lost.count(saved, prove, current, listeners)
                 else:
-                    found = put_back(saved, prove, current, prefix, listeners, dry_run=self.request.dry_run)
+                    found = restore_differences(saved, prove, current, prefix, listeners, dry_run=self.request.dry_run)
                 if current is not None and not self.request.dry_run:
                     repair_restored(current, divided[target.name], prefix, self.cluster.on_progress)
             keyspaces.append(target.result(found))
