@@ -9,7 +9,7 @@ from collections import deque
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.location.format import Manifest
 from shardkv.backup.restoring.choice import Choice, saved_states
-from shardkv.backup.restoring.lasting_size import expiry_span
+from shardkv.backup.restoring.minimum_size import expiry_span
 from shardkv.backup.restoring.request import Keyspaces, RestoreRequest
 from shardkv.backup.restoring.restore import restore_choice
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates

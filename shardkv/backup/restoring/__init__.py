@@ -10,7 +10,7 @@
     replay             turns a backup and the changes after it into a backup of a later moment (F3)
     clipped_dump       takes the keys of dropped ranges out of a dump
     room, size_limits  check that it fits on the disks, and in the maximum size of its keyspace
-    lasting_size       what remains of a shard after compactions, at least, and whether it has a key
+    minimum_size       what remains of a shard after compactions, at least, and whether it has a key
     upload             sends the shards to their nodes
     refill_meter       measures how far their followers have come
     failure_hints      says how to continue after a failure, and how to free what it took

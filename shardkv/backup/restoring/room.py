@@ -2,7 +2,7 @@
 
 Invariant: it refuses only what cannot fit even at best: with the shards compacted at once, with the logs of the nodes
 deleted, and with the followers placed wherever there is room. If it may fit only that way, it warns.
-One assumption remains, which lasting_size.py names. So the refusal says how to try anyway.
+One assumption remains, which minimum_size.py names. So the refusal says how to try anyway.
 """
 
 import time
@@ -16,7 +16,7 @@ from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.format import SavedShard
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.restoring import switch
-from shardkv.backup.restoring.lasting_size import lasting_size
+from shardkv.backup.restoring.minimum_size import minimum_size
 from shardkv.backup.restoring.upload import dump_of
 from shardkv.backup.results import Progress
 from shardkv.base.units import size_text
@@ -71,7 +71,7 @@ def check_room(
 
     @cache  # it reads the dump, so only when the room is short
     def lasting(shard: int) -> int:
-        return lasting_size(saved[shard], dump_of(repository, saved[shard]), now_ms)
+        return minimum_size(saved[shard], dump_of(repository, saved[shard]), now_ms)
 
     room_before = -inf
     while True:

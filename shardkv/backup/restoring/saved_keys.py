@@ -11,7 +11,7 @@ import msgspec
 from shardkv.backup.location.format import SavedShard
 from shardkv.backup.restoring import switch
 from shardkv.backup.restoring.diff_restore import only_needed, wait_usable
-from shardkv.backup.restoring.lasting_size import has_live_key, lasting_size
+from shardkv.backup.restoring.minimum_size import has_live_key, minimum_size
 from shardkv.backup.restoring.scratch import Scratch
 from shardkv.backup.restoring.staging import Stagings
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget, opened
@@ -25,7 +25,7 @@ def has_saved_keys(source: OpenChoice, targets: list[RestoreTarget]) -> bool:
     in_doubt: list[tuple[RestoreTarget, SavedShard]] = []
     for target in targets:
         for shard in only_needed(target.saved, prefix, ()).shards:
-            if not prefix and shard.tables and lasting_size(shard, dump_of(source.repository, shard), now_ms):
+            if not prefix and shard.tables and minimum_size(shard, dump_of(source.repository, shard), now_ms):
                 return True
             if found := has_live_key(shard, dump_of(source.repository, shard), prefix, now_ms):
                 return True

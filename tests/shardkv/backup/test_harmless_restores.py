@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from shardkv.backup.location.format import SavedShard, SavedTable
 from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.restoring import room, switch
-from shardkv.backup.restoring.lasting_size import lasting_size
+from shardkv.backup.restoring.minimum_size import minimum_size
 from shardkv.backup.restoring.upload import Uploader
 from shardkv.cli.main import main
 from shardkv.errors import DiskFull, StorageError
@@ -163,14 +163,14 @@ def shard_of(*tables):
 
 
 def test_what_a_compaction_may_free_does_not_count_against_a_restore():
-    assert lasting_size(shard_of((0, {}), (0, {}), (0, {}), (1, {}), (1, {})), [], 50) == 2000
-    assert lasting_size(shard_of((1, {}), (1, {"stop": b"m"})), [], 50) == 1000
-    assert lasting_size(shard_of((1, {"expiring": 9, "first_expiry": 60})), [], 50) == 1000
-    assert lasting_size(shard_of((1, {"expiring": 9, "first_expiry": 40})), [], 50) == 0
-    assert lasting_size(shard_of((0, {"tombstones": 100, "size": 5}), (1, {})), [], 50) == 0
-    assert lasting_size(shard_of((0, {"size": 50}), (1, {})), [], 50) == 50
-    assert lasting_size(shard_of((0, {"expiring": 100, "first_expiry": 40}), (1, {})), [], 50) == 0
-    assert lasting_size(shard_of((0, {"tombstones": 100}), (1, {"size": 9000}), (1, {})), [], 50) == 1000
+    assert minimum_size(shard_of((0, {}), (0, {}), (0, {}), (1, {}), (1, {})), [], 50) == 2000
+    assert minimum_size(shard_of((1, {}), (1, {"stop": b"m"})), [], 50) == 1000
+    assert minimum_size(shard_of((1, {"expiring": 9, "first_expiry": 60})), [], 50) == 1000
+    assert minimum_size(shard_of((1, {"expiring": 9, "first_expiry": 40})), [], 50) == 0
+    assert minimum_size(shard_of((0, {"tombstones": 100, "size": 5}), (1, {})), [], 50) == 0
+    assert minimum_size(shard_of((0, {"size": 50}), (1, {})), [], 50) == 50
+    assert minimum_size(shard_of((0, {"expiring": 100, "first_expiry": 40}), (1, {})), [], 50) == 0
+    assert minimum_size(shard_of((0, {"tombstones": 100}), (1, {"size": 9000}), (1, {})), [], 50) == 1000
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""`lasting_size`: the size below which no compaction takes a saved shard, and `expiry_span`, when it shrinks. Pure.
+"""`minimum_size`: the size below which no compaction takes a saved shard, and `expiry_span`, when it shrinks. Pure.
 
 The tables of a run have no common keys. Each of those keys keeps one row: its own, or a newer one, which may be a
 delete. Newer rows are in the levels above, and in the dump, which also has the changes that `follow` has stored. At
@@ -42,7 +42,7 @@ class _Slice(msgspec.Struct, array_like=True):
     rows: _Columns
 
 
-def lasting_size(saved: SavedShard, dump: Iterable[bytes], now_ms: int) -> int:
+def minimum_size(saved: SavedShard, dump: Iterable[bytes], now_ms: int) -> int:
     """`dump`: its chunks. Raises StorageError."""
     tables = saved.layout_tables()
     runs = defaultdict[tuple[int, str], list[SavedTable]](list)
