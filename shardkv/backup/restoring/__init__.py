@@ -3,7 +3,7 @@
     request, restore   what is asked; the entry, which chooses the states and restores each
     states, choice     the backups and moments in a location, and which one to restore
     empty_states       lists the states that have keys, if that one has none
-    successors         warns of a cluster that has replaced the restored one, and of the backups of clones
+    lineage_warnings   warns of a cluster that has replaced the restored one, and of the backups of clones
     targets            the chosen states while they are read, and the keyspaces that get them
     whole_keyspaces    the restore that replaces keyspaces
     staging            its steps: fill a temporary keyspace, then swap it in (shardkv/control/commands/restore.py)
