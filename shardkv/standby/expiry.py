@@ -11,7 +11,7 @@ from typing import NamedTuple
 from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import saved_keyspaces
-from shardkv.backup.restoring.switch import report_of
+from shardkv.backup.restoring.swap_checks import report_of
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
 from shardkv.standby.positions import Positions
 from shardkv.topology.role import EarlyExpiry

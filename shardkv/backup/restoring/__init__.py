@@ -14,7 +14,7 @@
     upload             sends the shards to their nodes
     refill_meter       measures how far their followers have come
     failure_hints      says how to continue after a failure, and how to free what it took
-    switch             asks the nodes what they serve, before and after the swap
+    swap_checks        asks the nodes what they serve, before and after the swap
     partial_restore    the restores of a prefix and of lost keys, and dry runs
     saved_keys         reads the keys of a state, through the keyspace of `scratch`
     diff_restore       compares them with the current ones, and writes the differences (F4)

@@ -14,7 +14,7 @@ from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.restoring.choice import Choice, doubts_of, own_id
 from shardkv.backup.restoring.diff_restore import BATCH_KEYS, Listeners, join_rows, size_of
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates
-from shardkv.backup.restoring.switch import SEQNO_BITS
+from shardkv.backup.restoring.swap_checks import SEQNO_BITS
 from shardkv.backup.results import Differences
 from shardkv.control.commands.losses import all_losses
 from shardkv.errors import InvalidArgument

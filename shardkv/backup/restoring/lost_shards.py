@@ -21,7 +21,7 @@ from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.location.format import SavedKeyspace, SavedShard
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.restoring.room import StagedShard, check_room
-from shardkv.backup.restoring.switch import SEQNO_BITS
+from shardkv.backup.restoring.swap_checks import SEQNO_BITS
 from shardkv.backup.restoring.upload import Uploader
 from shardkv.backup.results import Progress
 from shardkv.control.commands.restore import SCRATCH, shards_of, stagings

@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.results import Progress
 from shardkv.control.jobs.replica_count import is_complete
 from shardkv.topology.documents import ShardDocument
@@ -29,7 +29,7 @@ class RefillMeter:
         ]
         if time.monotonic() >= self._poll_at:
             for node in sorted({node for node, _, _ in learners}):
-                if report := switch.report_of(self._cluster, topology, node, ReportRequest(shards=[])):
+                if report := swap_checks.report_of(self._cluster, topology, node, ReportRequest(shards=[])):
                     self._fetched |= {(node, shard): done for shard, (done, _) in report.replication.refills.items()}
             self._poll_at = time.monotonic() + POLL_INTERVAL_S
         in_sync = sum(size * (len(shard.isr) - 1) for shard, _, size in shards)

@@ -15,7 +15,7 @@ from math import inf
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.format import SavedShard
 from shardkv.backup.location.repository import Repository
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.restoring.minimum_size import minimum_size
 from shardkv.backup.restoring.upload import dump_of
 from shardkv.backup.results import Progress
@@ -104,7 +104,7 @@ def check_room(
 def _disks(cluster: Cluster, topology: Topology) -> list[_Disk]:
     disks: dict[tuple[str, str], _Disk] = {}
     for name in sorted(topology.members):
-        report = switch.report_of(cluster, topology, name, ReportRequest(shards=[]))
+        report = swap_checks.report_of(cluster, topology, name, ReportRequest(shards=[]))
         if report is None or report.free_bytes is None:
             disks[name, ""] = _Disk([name], inf, 0)
             continue

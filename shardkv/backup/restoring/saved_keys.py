@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 
 from shardkv.backup.location.format import SavedShard
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.restoring.diff_restore import only_needed, wait_usable
 from shardkv.backup.restoring.minimum_size import has_live_key, minimum_size
 from shardkv.backup.restoring.scratch import Scratch
@@ -50,7 +50,7 @@ def load_scratch(source: OpenChoice, target: RestoreTarget) -> Iterator[tuple[Cl
     temporary.drop(scratch.leftovers())
     try:
         temporary.install(topology, [filled], scratch.term_min)
-        source.cluster.retrying(lambda: switch.check_switched(source.cluster, [scratch.name], ()), source.report)
+        source.cluster.retrying(lambda: swap_checks.check_switched(source.cluster, [scratch.name], ()), source.report)
         with source.keyspaces.client(scratch.name) as db:
             wait_usable(db, source.cluster.timeout_s)
             yield db, partial(scratch.prove, source.cluster, target.name)

@@ -14,7 +14,7 @@ import os
 from dataclasses import dataclass
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.control.commands.restore import SCRATCH, is_scratch, shards_of
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import RESTORED
@@ -72,7 +72,7 @@ class Scratch:
         for name in sorted({shard.node for shard in shards} if has_stayed else {*before, *after}):
             if before.get(name) != after.get(name):
                 return f"node {name} was restarted, added or removed"
-        return "" if switch.is_unwritten(cluster, now, self.name, self.saved_term) else "it was written to"
+        return "" if swap_checks.is_unwritten(cluster, now, self.name, self.saved_term) else "it was written to"
 
 
 def _starts(topology: Topology) -> dict[str, str]:

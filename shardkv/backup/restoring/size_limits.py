@@ -8,7 +8,7 @@ import zstandard
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.format import Manifest, SavedKeyspace
 from shardkv.backup.location.repository import Repository
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.restoring.targets import RestoreTarget
 from shardkv.backup.restoring.upload import dump_of, frames_of
 from shardkv.backup.results import Progress
@@ -101,8 +101,8 @@ def _unpacked_size(dump: Iterable[bytes]) -> int:
 def live_size(cluster: Cluster, topology: Topology, keyspace: str) -> int:
     """Return the size of a keyspace with a limit, as far as its primaries answer."""
     shards, size = shards_of(topology, keyspace), 0
-    for node in sorted(switch.owners_of(topology, [keyspace])):
+    for node in sorted(swap_checks.owners_of(topology, [keyspace])):
         request = ReportRequest(shards=[shard.id for shard in shards if shard.node == node])
-        if report := switch.report_of(cluster, topology, node, request):
+        if report := swap_checks.report_of(cluster, topology, node, request):
             size += sum(each.bytes if each.live_bytes is None else each.live_bytes for each in report.shards)
     return size

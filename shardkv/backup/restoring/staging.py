@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.restoring.refill_meter import RefillMeter
 from shardkv.backup.restoring.room import StagedShard, check_room
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
@@ -168,11 +168,11 @@ class Stagings:
             except OutcomeUnknown as error:  # a check has no outcome: its last attempt has merely had no time
                 raise ShardUnavailable(f"Keyspace {target.name!r} is not ready for its swap.") from error
         topology, term = self._topology(targets), 0
-        owners = switch.owners_of(topology, [target.name for target in targets])
+        owners = swap_checks.owners_of(topology, [target.name for target in targets])
         keys = [f"{SHARDS}{shard.id}" for target in targets for shard in shards_of(topology, target.staging)]
         revision = max(map(topology.revision_of, keys), default=0)
         self.cluster.retrying(
-            lambda: switch.check_following(self.cluster, topology, owners, revision), self.source.report
+            lambda: swap_checks.check_following(self.cluster, topology, owners, revision), self.source.report
         )
         self.check_replaceable(topology, targets[1:])
         for target in targets:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.restoring.failure_hints import add_failure_hints, how_to_continue, how_to_free
 from shardkv.backup.restoring.saved_keys import has_saved_keys
 from shardkv.backup.restoring.size_limits import SizeWarnings, missing_caches, unset_limits
@@ -42,12 +42,12 @@ class WholeKeyspaces:
             owners = self._stagings.install(topology, due, term_min)
         users, names = self._restore_documents(), [target.name for target in targets]
         unreached = self.cluster.retrying(
-            lambda: switch.check_switched(self.cluster, names, owners), self.source.report
+            lambda: swap_checks.check_switched(self.cluster, names, owners), self.source.report
         )
         unswitched = []
         if unreached and topology.keyspace_documents.keys() & names:
-            remedies.append(switch.unreached_advice(unreached))
-            unswitched = switch.with_old_data(self.cluster.topology(), unreached)
+            remedies.append(swap_checks.unreached_advice(unreached))
+            unswitched = swap_checks.with_old_data(self.cluster.topology(), unreached)
         for batch in batches(names):
             self.cluster.change("restore_end", names=batch)
         keyspaces = [each.result() for each in targets]
@@ -65,7 +65,9 @@ class WholeKeyspaces:
         if document.restoring is not None:  # the controller finishes the swap
             return True
         return document.replicas == target.replicas and self.cluster.retrying(
-            lambda: switch.is_unwritten(self.cluster, self.cluster.topology(), target.name, self.source.manifest.term),
+            lambda: swap_checks.is_unwritten(
+                self.cluster, self.cluster.topology(), target.name, self.source.manifest.term
+            ),
             self.source.report,
         )
 

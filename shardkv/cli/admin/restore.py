@@ -16,7 +16,7 @@ from shardkv.errors import InvalidArgument, ShardUnavailable
 lazy from shardkv.admin import Admin
 lazy from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
 lazy from shardkv.backup.restoring.partial_restore import DELETES_ALL
-lazy from shardkv.backup.restoring.switch import unreached_advice
+lazy from shardkv.backup.restoring.swap_checks import unreached_advice
 lazy from shardkv.backup.times import format_time, is_latest, read_time
 lazy from shardkv.cli.admin.backup_progress import BackupProgress
 lazy from shardkv.topology.remedies import Step, refusal

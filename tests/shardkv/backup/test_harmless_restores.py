@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.location.format import SavedShard, SavedTable
 from shardkv.backup.location.repository import Repository, open_objects
-from shardkv.backup.restoring import room, switch
+from shardkv.backup.restoring import room, swap_checks
 from shardkv.backup.restoring.minimum_size import minimum_size
 from shardkv.backup.restoring.upload import Uploader
 from shardkv.cli.main import main
@@ -23,11 +23,11 @@ from tests.worlds.waiting import until
 def leave_room(monkeypatch, room_of):
     """Let each node report a disk of its own, with this much room above the reserve."""
 
-    def report_of(cluster, topology, node, request, real=switch.report_of):
+    def report_of(cluster, topology, node, request, real=swap_checks.report_of):
         report = real(cluster, topology, node, request)
         return replace(report, file_system=node, free_bytes=report.reserve_bytes + room_of(node), disk_log_bytes=0)
 
-    monkeypatch.setattr(switch, "report_of", report_of)
+    monkeypatch.setattr(swap_checks, "report_of", report_of)
     monkeypatch.setattr(room, "RECHECK_S", 0)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.backup.restoring import staging, switch
+from shardkv.backup.restoring import staging, swap_checks
 from shardkv.cli.main import main
 from shardkv.errors import ShardUnavailable
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, flip, wait_only
@@ -11,7 +11,7 @@ from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, fli
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_rows_that_a_repair_drops_from_it_delete_no_key(tmp_path, monkeypatch):
-    def repair(*arguments, real=switch.check_switched):
+    def repair(*arguments, real=swap_checks.check_switched):
         monkeypatch.undo()
         world.kill("node-1")
         for table in {*store.rglob("*.sst")} - own_tables:
@@ -26,7 +26,7 @@ def test_rows_that_a_repair_drops_from_it_delete_no_key(tmp_path, monkeypatch):
         world.admin.create_backup(tmp_path / "backups")
         store, before = tmp_path / "node-1" / "store", contents(world, "default")
         own_tables = {*store.rglob("*.sst")}
-        monkeypatch.setattr(switch, "check_switched", repair)
+        monkeypatch.setattr(swap_checks, "check_switched", repair)
         with pytest.raises(ShardUnavailable, match=r"node-1 was restarted.* No key of 'default' was changed"):
             world.admin.restore_backup(tmp_path / "backups", prefix="key-")
         assert contents(world, "default") == before

@@ -77,7 +77,7 @@ def test_a_failed_load_changes_nothing_and_resumes(importer):
     os.utime(write(first, "unread\n"), ns=(modified, modified))
     write("in/b", {"id": [2, 3]})
     assert "1 row repeated a key, such as 2." in importer.refused(*words, "--resume")
-    with mock.patch("shardkv.backup.restoring.switch.owners_of", side_effect=InvalidArgument("No.")):
+    with mock.patch("shardkv.backup.restoring.swap_checks.owners_of", side_effect=InvalidArgument("No.")):
         message = importer.refused(*words, "--resume", "--last-wins")
     assert "--resume" in message and "keyspace drop" not in message and "--id" not in message
     assert not stagings_of(importer)
@@ -89,7 +89,7 @@ def test_a_failed_load_changes_nothing_and_resumes(importer):
 def test_a_staging_that_remains_is_named_and_used_again(importer):
     def stopped_by(error):
         with (
-            mock.patch("shardkv.backup.restoring.switch.owners_of", side_effect=error),
+            mock.patch("shardkv.backup.restoring.swap_checks.owners_of", side_effect=error),
             pytest.raises(type(error)) as caught,
         ):
             bulk_load(admin, "a.csv", importer.db.keyspace, key="id", shards=1, resume=True, on_progress=seen.append)

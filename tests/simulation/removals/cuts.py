@@ -109,7 +109,7 @@ FOLLOW_REMOVALS = {
     "F4/written": (
         "scratch_is_written_to_and_moved",
         SUFFERED,
-        (Scratch._doubt, '"" if switch', '"" if True or switch'),
+        (Scratch._doubt, '"" if swap_checks', '"" if True or switch'),
     ),
     "F4/restarted": (
         "scratch_is_written_to_and_its_directory_put_back",

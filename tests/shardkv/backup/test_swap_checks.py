@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.admin import Step, advice_of
-from shardkv.backup.restoring import switch
+from shardkv.backup.restoring import swap_checks
 from shardkv.backup.restoring.staging import Stagings
 from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
 from shardkv.cli.main import main
@@ -47,7 +47,7 @@ def test_a_restore_fails_while_a_node_serves_the_old_data(world, tmp_path, monke
     world.admin.create_backup(tmp_path)
     with world.client(timeout=60) as db:
         db.put("key", "newer")
-    old, report = world.admin.shards()[0], switch.report_of
+    old, report = world.admin.shards()[0], swap_checks.report_of
 
     def stale_report(cluster, topology, node, request):
         if node == old.node and (is_early or old.id not in topology.shards or topology.shards[old.id].dropped):
@@ -55,7 +55,7 @@ def test_a_restore_fails_while_a_node_serves_the_old_data(world, tmp_path, monke
         return report(cluster, topology, node, request)
 
     with monkeypatch.context() as patch, Admin(world.addresses, timeout=4) as admin:
-        patch.setattr(switch, "report_of", stale_report)
+        patch.setattr(swap_checks, "report_of", stale_report)
         with pytest.raises(ShardUnavailable, match="the old data") as raised:
             admin.restore_backup(tmp_path, replace=True)
     assert Step("stop", [old.node]) in advice_of(raised.value).steps
