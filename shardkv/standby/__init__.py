@@ -2,25 +2,25 @@
 
 `Admin` has the calls, docs/standby.md is for operators, and STANDBY.md has the rules.
 
-    results      what the calls return
-    writer       stores the changes of a cluster's role, and writes as the only client that may
-    positions    the stored moment of each keyspace
-    ages         how old the data is, without a wall clock
-    arrivals     the marks that a late location has
-    source       reads the marks and changes in the location
-    expiry       notices keys that a wrong clock has expired
-    steps        the changes between two marks
-    copies       restores keyspaces whose changes cannot be continued
-    definitions  carries users, maximum sizes, caches and the end of keyspaces
-    pausing      notices a source whose marks no longer continue the standby's data
-    applier      one round of all that
-    telling      writes and withdraws the records of a promotion
-    creating     `standby create` and `cancel`; `replacing` decides which clusters it may delete
-    running      `standby run`; `watching` is its part while the cluster is no standby
-    promotion    `standby promote`
-    switching    `standby switch`
-    stopping     `stop-writes`, `resume-writes`, `dismiss`, and the reopening of a source
-    checking     `standby check`
+    results            what the calls return
+    writer             stores the changes of a cluster's role, and writes as the only client that may
+    positions          the stored moment of each keyspace
+    ages               how old the data is, without a wall clock
+    arrivals           the marks that a late location has
+    source             reads the marks and changes in the location
+    expiry             notices keys that a wrong clock has expired
+    steps              the changes between two marks
+    copies             restores keyspaces whose changes cannot be continued
+    definitions        carries users, maximum sizes, caches and the end of keyspaces
+    pausing            notices a source whose marks no longer continue the standby's data
+    applier            one round of all that
+    promotion_records  writes and withdraws the records of a promotion
+    creating           `standby create` and `cancel`; `replacing` decides which clusters it may delete
+    running            `standby run`; `watching` is its part while the cluster is no standby
+    promotion          `standby promote`
+    switching          `standby switch`
+    stopping           `stop-writes`, `resume-writes`, `dismiss`, and the reopening of a source
+    checking           `standby check`
 
 The servers' part starts at shardkv/topology/role.py, and that of the source at
 shardkv/backup/following/promotion_watch.py. shardkv/topology/role_changes.py has every change of a role.

@@ -19,10 +19,10 @@ from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion import standby_role
+from shardkv.standby.promotion_records import impatient, location_of, siblings_in
 from shardkv.standby.results import StandbyCheck, StandbyProblem
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.switching import open_way_back, stopping_promotions, topology_of_source
-from shardkv.standby.telling import impatient, location_of, siblings_in
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology.role import RoleDocument
 

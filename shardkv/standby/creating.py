@@ -10,10 +10,10 @@ from shardkv.control.state.keyspaces import DEFAULT_KEYSPACE
 from shardkv.errors import InvalidArgument
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion import unconfirmed
+from shardkv.standby.promotion_records import withdraw_claim, withdraw_from
 from shardkv.standby.replacing import SourceCheck
 from shardkv.standby.results import SiteChange
 from shardkv.standby.source import LastMarks, StandbySource
-from shardkv.standby.telling import withdraw_claim, withdraw_from
 from shardkv.standby.writer import SiteAccess, SoleWriter, displacing, new_keyspace_name
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument

@@ -21,9 +21,15 @@ from shardkv.errors import DiskFull, InvalidArgument, StorageError
 from shardkv.standby.applier import advising_on_room, taking_over
 from shardkv.standby.expiry import note_early_expiry, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
+from shardkv.standby.promotion_records import (
+    PromotionRecordResult,
+    note_siblings,
+    recorded_term,
+    write_pending_records,
+    write_records,
+)
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
-from shardkv.standby.telling import TellingResult, note_siblings, recorded_term, tell, tell_untold
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
@@ -95,14 +101,14 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
         if not positions.is_complete:
             raise InvalidArgument(f"{source.where} has no complete copy of the source.", hint="Repeat this later.")
         _check_whole(positions, site.cluster.topology())
-        claim, telling = None, TellingResult()
+        claim, recorded = None, PromotionRecordResult()
         if not is_rehearsal:
             site.cluster.limit.leaves("This cluster is still a standby, and its source may become read-only.", _REPEAT)
             upstream = positions.upstream(own_id, applier.writer.role)
             claim = _new_claim(applier.writer.role, upstream, recorded_term(source.objects, source.cluster_id))
-            telling = tell(own_id, claim, location, upstream)
-            claim = replace(claim, untold=telling.untold)
-            note_siblings(site, telling.siblings, upstream.settled)
+            recorded = write_records(own_id, claim, location, upstream)
+            claim = replace(claim, untold=recorded.untold)
+            note_siblings(site, recorded.siblings, upstream.settled)
             with _naming_the_other_way():
                 marks = applier.catch_up(accepts_gaps=True)
         warnings = [
@@ -111,9 +117,9 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
         ]
         problems = [*applier.unapplied(marks), *_gaps(positions)]
         result = open_standby(applier.writer, positions, claim, is_rehearsal=is_rehearsal, age_s=applier.age_s())
-    is_told = not (is_rehearsal or telling.problems)
-    warnings[:0] = _telling_warnings(telling, is_owed=applier.writer.role.promotion is not None)
-    problems[:0] = warnings[: len(telling.problems)]
+    is_told = not (is_rehearsal or recorded.problems)
+    warnings[:0] = _record_warnings(recorded, is_owed=applier.writer.role.promotion is not None)
+    problems[:0] = warnings[: len(recorded.problems)]
     return replace(
         result, source_is_told=is_told, warnings=warnings + result.warnings, problems=problems + result.problems
     )
@@ -168,12 +174,12 @@ def _opening_term(role: RoleDocument, upstream: Upstream, gap: int) -> int:
     return skip_terms(max(upstream.term, role.term_min, *upstream.taken_over.values()), gap)
 
 
-def _telling_warnings(telling: TellingResult, *, is_owed: bool) -> Iterator[str]:
+def _record_warnings(recorded: PromotionRecordResult, *, is_owed: bool) -> Iterator[str]:
     """`is_owed`: whether the role has the promotion. A role that 0.8.0 has stored does not."""
-    retry = " `standby run` keeps trying." if telling.untold and is_owed else ""
-    for problem in telling.problems:
+    retry = " `standby run` keeps trying." if recorded.untold and is_owed else ""
+    for problem in recorded.problems:
         yield f"{problem} {UNTOLD}{retry}"
-    for cluster_id in sorted({each.cluster_id for each in telling.siblings}):
+    for cluster_id in sorted({each.cluster_id for each in recorded.siblings}):
         yield (
             f"Cluster {cluster_id} was promoted in the place of the same source before. Both may take writes now, and "
             "nothing merges them. Run `shardkv standby stop-writes` on one of the two."
@@ -224,15 +230,15 @@ def promote_again(site: SiteAccess, claim: PromotionClaim, location: Location | 
     """Tell the sources that a promotion has not told. Raises StorageError if that is still not possible."""
     site.cluster.limit.leaves(f"This cluster takes writes. {UNTOLD}", _REPEAT)
     topology = site.cluster.topology()
-    own_id, telling = cluster_id_of(topology), tell_untold(site, topology, location)
-    if telling.untold:
+    own_id, recorded = cluster_id_of(topology), write_pending_records(site, topology, location)
+    if recorded.untold:
         raise StorageError(
-            " ".join(telling.problems),
+            " ".join(recorded.problems),
             hint="This cluster takes writes, and `standby run` keeps trying. If the location has moved, pass the new "
             "one. If the source is gone permanently, run `shardkv standby dismiss`.",
         )
-    warnings = [*_telling_warnings(telling, is_owed=True)]
-    return Promotion(own_id, claim.origins[0].cluster_id, 0, source_is_told=not telling.problems, warnings=warnings)
+    warnings = [*_record_warnings(recorded, is_owed=True)]
+    return Promotion(own_id, claim.origins[0].cluster_id, 0, source_is_told=not recorded.problems, warnings=warnings)
 
 
 def _check_whole(positions: Positions, topology: Topology) -> None:

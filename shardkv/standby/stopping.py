@@ -7,8 +7,8 @@ from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.control.recovery.terms import highest_term, term_above
 from shardkv.standby.promotion import unconfirmed
+from shardkv.standby.promotion_records import LOCATION_ERRORS, open_other
 from shardkv.standby.results import Promotion, SiteChange
-from shardkv.standby.telling import LOCATION_ERRORS, open_other
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument

@@ -41,9 +41,9 @@ from shardkv.standby.definitions import defined_by
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_identity
 from shardkv.standby.promotion import complete_positions, open_standby, standby_role, switch_claim
+from shardkv.standby.promotion_records import write_records
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
-from shardkv.standby.telling import tell
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
@@ -98,7 +98,7 @@ def switch(
 
 def _leave_record(site: SiteAccess, own_id: str, claim: PromotionClaim, location: Location) -> list[str]:
     """Return a warning if that fails. It comes last, or it could stop the source of a switch that never ends."""
-    if tell(own_id, claim, location, Upstream()).untold:
+    if write_records(own_id, claim, location, Upstream()).untold:
         return [
             f"The switch could not leave its record in {os.fspath(location)}. If the other site is put back to a "
             "snapshot, only its `standby run` stops its writes."

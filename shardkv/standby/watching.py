@@ -19,8 +19,8 @@ from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords
 from shardkv.backup.location.repository import Location
 from shardkv.backup.location.series_ends import SeriesEnd
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, highest_term, term_above
+from shardkv.standby.promotion_records import note_siblings, siblings_in, write_pending_records
 from shardkv.standby.source import StandbySource
-from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
@@ -77,7 +77,7 @@ class OtherSiteWatch:
         is_owed = claim is not None and claim.stops and claim.untold and not is_given_up
         if is_owed and time.monotonic() >= self._tell_at:
             self._tell_at = time.monotonic() + TELL_INTERVAL_S
-            result = tell_untold(self._site, topology, self._location)
+            result = write_pending_records(self._site, topology, self._location)
             if not result.untold:
                 self._site.report(notice="The source becomes read-only once its `backup follow` reads the location.")
             self.warn(" ".join(result.problems))

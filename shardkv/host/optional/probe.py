@@ -24,7 +24,7 @@ lazy from shardkv.base.extras import require_extras
 lazy from shardkv.client.core.arguments import address_in
 lazy from shardkv.client.core.target import to_target
 lazy from shardkv.standby.checking import PROBE
-lazy from shardkv.standby.telling import impatient
+lazy from shardkv.standby.promotion_records import impatient
 
 CLUSTER_TIMEOUT_S = 30.0
 TIMEOUT_S = 120.0

@@ -6,7 +6,18 @@ from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
 from shardkv.control.status import role_status
-from shardkv.standby import copies, creating, expiry, pausing, promotion, steps, stopping, switching, telling, watching
+from shardkv.standby import (
+    copies,
+    creating,
+    expiry,
+    pausing,
+    promotion,
+    promotion_records,
+    steps,
+    stopping,
+    switching,
+    watching,
+)
 from shardkv.standby.ages import MarkAges
 from shardkv.standby.applier import Applier, note_undone
 from shardkv.standby.positions import Positions
@@ -105,7 +116,7 @@ STANDBY_REMOVALS = {
         (promotion.complete_positions, "not positions.is_complete", "False"),
     ),
     "Y6/applier": (_RETURN, "has undone", (StandbyRun.run, "# Y6", f"\n                {_DEMOTE}")),
-    "Y7": (_RETURN, BOTH, (telling.tell, "records.add(", "(")),
+    "Y7": (_RETURN, BOTH, (promotion_records.write_records, "records.add(", "(")),
     "Y7/lock": (
         "source_finds_a_record_in_a_copy_while_it_waits_for_the_lock",
         BOTH,
@@ -226,7 +237,7 @@ STANDBY_REMOVALS = {
         (ClusterBond.check_repeats, "self.moved_at >= started", "False"),
     ),
     "Y11": (_BY_MARKS, HIDES, (OtherSiteWatch.read_location, "self._note_state(", "(")),
-    "Y11/second": (_TWO, "does not name", (telling.siblings_in, "not is_past(each)", "False")),
+    "Y11/second": (_TWO, "does not name", (promotion_records.siblings_in, "not is_past(each)", "False")),
     "Y11/first": (_TWO, HIDES, (OtherSiteWatch.read_location, "self._read_siblings(", "(")),
     "Y12": ("follow_stops_with_its_clock_ahead", LOW, (role_status._site, "summary.age_ms or 0", "0")),
     "Y12/first-read": (
@@ -362,7 +373,7 @@ STANDBY_REMOVALS = {
     "Y8/record": (
         "source_is_put_back_to_before_a_switch",
         BOTH,
-        (switching._leave_record, "tell(own_id, claim, location, Upstream()).untold", "False"),
+        (switching._leave_record, "write_records(own_id, claim, location, Upstream()).untold", "False"),
     ),
     "Y8/yielded": (
         "former_source_rehearses_right_after_a_switch",

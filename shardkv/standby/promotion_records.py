@@ -69,7 +69,7 @@ def location_of(origin: Origin, given: Location | None) -> Objects:
 
 
 @dataclass
-class TellingResult:
+class PromotionRecordResult:
     untold: list[str] = field(default_factory=list)
     """The origins whose record could not be written."""
     problems: list[str] = field(default_factory=list)
@@ -78,9 +78,11 @@ class TellingResult:
     """The other promotions that have replaced one of the origins."""
 
 
-def tell(own_id: str, claim: PromotionClaim, given: Location | None, upstream: Upstream) -> TellingResult:
+def write_records(
+    own_id: str, claim: PromotionClaim, given: Location | None, upstream: Upstream
+) -> PromotionRecordResult:
     """Write a record for each origin in `claim.untold`. `upstream`: shows which other records are outdated."""
-    result = TellingResult()
+    result = PromotionRecordResult()
     for origin in [each for each in claim.origins if each.cluster_id in claim.untold]:
         try:
             records = PromotionRecords(location_of(origin, given), origin.cluster_id)
@@ -120,16 +122,16 @@ def siblings_in(standing: Iterable[PromotionRecord], own_id: str, origin: Origin
     return [Rival(each.standby, SIBLING, each.key, each.term) for each in others]
 
 
-def tell_untold(site: SiteAccess, topology: Topology, given: Location | None) -> TellingResult:
+def write_pending_records(site: SiteAccess, topology: Topology, given: Location | None) -> PromotionRecordResult:
     """Write the records that a promoted cluster owes, and store the result in its role."""
     role, own_id = topology.role, cluster_id_of(topology)
     claim = role.promotion
     if claim is None or not claim.untold:
-        return TellingResult()
+        return PromotionRecordResult()
     promotion = claim.id
     if not claim.stops:  # first, so that `run` and the marks continue if this fails
         site.change_role(lambda now: role_changes.start_telling(now, promotion))
-    result = tell(own_id, claim, given, Upstream(ancestors=role.ancestors, taken_over=role.taken_over))
+    result = write_records(own_id, claim, given, Upstream(ancestors=role.ancestors, taken_over=role.taken_over))
     note_siblings(site, result.siblings, role.settled)
     site.change_role(lambda now: role_changes.note_untold(now, promotion, result.untold))
     return result
