@@ -5,7 +5,7 @@
     results            what the calls return
     writer             stores the changes of a cluster's role, and writes as the only client that may
     positions          the stored moment of each keyspace
-    ages               how old the data is, without a wall clock
+    replication_lag    how old the data is, without a wall clock
     arrivals           the marks that a late location has
     source             reads the marks and changes in the location
     expiry             notices keys that a wrong clock has expired

@@ -121,7 +121,7 @@ class Applier:
 
     def age_s(self) -> float | None:
         """Return how old the data is at most (Y12). None: unknown."""
-        data_at, role = self.source.ages.data_at, self.positions.source_role
+        data_at, role = self.source.lag.data_at, self.positions.source_role
         is_hidden = bool(role.follows) and not role.state  # `follow` of 0.8.0 does not say how old a standby's data is
         return None if data_at is None or is_hidden else time.monotonic() - data_at
 
@@ -229,7 +229,7 @@ class Applier:
         positions = self.positions.keyspaces
         marks = {name: stored_as(each.mark) if each.mark else None for name, each in positions.items()}
         lost = [name for name, each in positions.items() if not each.mark and any(each.identity)]
-        self.source.ages.note_positions(marks, lost)
+        self.source.lag.note_positions(marks, lost)
 
     def check_clocks(self) -> None:
         """Call it between rounds (Y13). A node that is frozen must not delay those, so a thread reads the clocks."""
@@ -254,7 +254,7 @@ class Applier:
         if not theirs or not revision or theirs == revision:
             return is_earlier
         # A source that was put back as a whole has lower revisions, but keeps storing moments.
-        return theirs < revision and (is_earlier or self.source.ages.current_at(end.stored) is None)
+        return theirs < revision and (is_earlier or self.source.lag.current_at(end.stored) is None)
 
     def _are_later(self, marks: LastMarks) -> bool:
         """Judge by the numbers of objects, since the clock of `follow` may have been set back."""

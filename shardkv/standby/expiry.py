@@ -50,7 +50,7 @@ def read_clocks(cluster: Cluster) -> dict[str, ClockReading]:
 
 
 def note_early_expiry(positions: Positions, clocks: dict[str, ClockReading], age_s: float | None) -> None:
-    """Update `positions.early`. `age_s`: that of the standby's data by `MarkAges`, or None.
+    """Update `positions.early`. `age_s`: that of the standby's data by `ReplicationLag`, or None.
 
     It is proven only if a node's expiry clock is ahead of both the source and the node's own wall clock. That lasts
     while the keyspace has keys with a TTL, since a shard that moves to another node takes its early expiries along.

@@ -20,8 +20,8 @@ from shardkv.errors import (
     UnknownKeyspace,
     UnsupportedFormat,
 )
-from shardkv.standby.ages import MarkAges
 from shardkv.standby.applier import Applier, advising_on_room
+from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.standby.source import StandbySource
 from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter
@@ -52,8 +52,8 @@ class StandbyRun:
         self._notice = ""
         self._failures = 0
         self._watch: OtherSiteWatch | None = None
-        self._ages = MarkAges()
-        self._ages_in = ""
+        self._lag = ReplicationLag()
+        self._lag_keyspace = ""
         """The `keyspace` of the role that they belong to."""
 
     def run(self) -> None:
@@ -104,7 +104,7 @@ class StandbyRun:
     def _watch_other_site(self, topology: Topology) -> None:
         self._tell("This cluster is no standby. Waiting until `standby create` or a switch makes it one.")
         self._watch = self._watch or OtherSiteWatch(self._site, self._location)
-        self._ages_in = ""
+        self._lag_keyspace = ""
         self._watch.tell_sources(topology)
         try:
             self._watch.read_location(topology)
@@ -129,11 +129,11 @@ class StandbyRun:
         return lease == role.writer or (is_new and lease != RELEASED + role.writer)
 
     def _apply(self, role: RoleDocument) -> None:
-        if self._ages_in != role.keyspace:
-            self._ages, self._ages_in = MarkAges(), role.keyspace
+        if self._lag_keyspace != role.keyspace:
+            self._lag, self._lag_keyspace = ReplicationLag(), role.keyspace
         elif role.writer != self._own_id:
-            self._ages.forget()
-        source = StandbySource(self._site.cluster, self._location, role.peer, self._ages)
+            self._lag.forget()
+        source = StandbySource(self._site.cluster, self._location, role.peer, self._lag)
         source.last_marks()  # with a wrong location, it must not take the place of another applier
         with closing(SoleWriter(self._site, lambda now: start_applier(now, role, source.where))) as writer:
             self._own_id = writer.id

@@ -31,8 +31,8 @@ from shardkv.backup.location.series import SMALL_OBJECT_BYTES, list_numbers
 from shardkv.backup.location.series_ends import SeriesEnd, read_ends
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
-from shardkv.standby.ages import MarkAges
 from shardkv.standby.arrivals import last_arrived
+from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.topology.starts import KnownStarts, kinship
 
 KEPT_BYTES_MAX = 64 * MIB
@@ -113,9 +113,9 @@ class StandbySource:
     """
 
     def __init__(
-        self, cluster: Cluster, location: Location, cluster_id: str = "", ages: MarkAges | None = None
+        self, cluster: Cluster, location: Location, cluster_id: str = "", lag: ReplicationLag | None = None
     ) -> None:
-        self.ages = ages or MarkAges()
+        self.lag = lag or ReplicationLag()
         self._late: dict[str, _LateEnd] = {}
         """By the name of that object."""
         self.location = location
@@ -137,7 +137,7 @@ class StandbySource:
         """Return the newest marks that have arrived. Raises InvalidArgument if there is none of the source."""
         read_at = time.monotonic()
         recorded = sorted(self.read_ends(), key=lambda end: (number_of(end.stored.series), end.last_ms))
-        self.ages.note_ends(recorded, read_at)
+        self.lag.note_ends(recorded, read_at)
         unread = [end for end in recorded if end.name not in self._headers]
         found = dict(zip(unread, read_ahead(self.arrived, unread, lambda end: _share(end.stored)), strict=True))
         arrived = {each: end for end in recorded if (each := found.get(end, end)) is not None}
@@ -207,7 +207,7 @@ class StandbySource:
 
     def _recency(self, end: SeriesEnd) -> tuple[float, int]:
         """An end that was seen to arrive is later than one that was there before, whatever their times say."""
-        current_at = self.ages.current_at(end.stored)
+        current_at = self.lag.current_at(end.stored)
         return -inf if current_at is None else current_at, end.last_ms
 
     def _choose_cluster(self, ends: list[SeriesEnd]) -> str:

@@ -18,10 +18,10 @@ from shardkv.standby import (
     switching,
     watching,
 )
-from shardkv.standby.ages import MarkAges
 from shardkv.standby.applier import Applier, note_undone
 from shardkv.standby.positions import Positions
 from shardkv.standby.replacing import SourceCheck
+from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.standby.running import StandbyRun
 from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
@@ -243,7 +243,7 @@ STANDBY_REMOVALS = {
     "Y12/first-read": (
         "follow_stops_with_its_clock_ahead",
         LOW,
-        (MarkAges.note_ends, "recorded = set()", "recorded, self._read_at = set(), self._read_at or read_at"),
+        (ReplicationLag.note_ends, "recorded = set()", "recorded, self._read_at = set(), self._read_at or read_at"),
     ),
     "Y12/lease": (
         "clock_of_the_standby_steps_back_after_its_applier_has_died",

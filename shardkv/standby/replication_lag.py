@@ -1,4 +1,4 @@
-"""`MarkAges`: how old the data of a standby is at most, without trusting a wall clock (Y12). Pure.
+"""`ReplicationLag`: how old the data of a standby is at most, without trusting a wall clock (Y12). Pure.
 
 An end that one read of the location lacked, and the next one has, was written after the first read began. Its `age_ms`
 says how old its data was then. Both are spans of monotonic time, so no wrong clock changes their sum. What this cannot
@@ -15,7 +15,7 @@ ENDS_KEPT = 1000
 """For each series that the standby is behind in. Beyond that, it keeps every second one."""
 
 
-class MarkAges:
+class ReplicationLag:
     """All times are those of the monotonic clock. It outlasts the errors of an applier."""
 
     def __init__(self) -> None:
