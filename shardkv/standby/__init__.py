@@ -6,7 +6,7 @@
     writer             stores the changes of a cluster's role, and writes as the only client that may
     positions          the stored moment of each keyspace
     replication_lag    how old the data is, without a wall clock
-    arrivals           the marks that a late location has
+    late_objects       the marks that a late location has
     source             reads the marks and changes in the location
     expiry             notices keys that a wrong clock has expired
     steps              the changes between two marks

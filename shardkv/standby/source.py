@@ -31,7 +31,7 @@ from shardkv.backup.location.series import SMALL_OBJECT_BYTES, list_numbers
 from shardkv.backup.location.series_ends import SeriesEnd, read_ends
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
-from shardkv.standby.arrivals import last_arrived
+from shardkv.standby.late_objects import last_arrived
 from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.topology.starts import KnownStarts, kinship
 
