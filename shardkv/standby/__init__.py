@@ -12,7 +12,7 @@
     steps              the changes between two marks
     copies             restores keyspaces whose changes cannot be continued
     definitions        carries users, maximum sizes, caches and the end of keyspaces
-    pausing            notices a source whose marks no longer continue the standby's data
+    divergence_check   notices a source whose marks no longer continue the standby's data
     applier            one round of all that
     promotion_records  writes and withdraws the records of a promotion
     creating           `standby create` and `cancel`; `replacing` decides which clusters it may delete

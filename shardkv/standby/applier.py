@@ -23,9 +23,9 @@ from shardkv.control.status.role_status import HELD, paused_finding
 from shardkv.errors import DiskFull, InvalidArgument, ShardKVError, StorageError
 from shardkv.standby.copies import KeyspaceCopy, possible_replicas
 from shardkv.standby.definitions import copy_caches, copy_limit, copy_users, defined_by
+from shardkv.standby.divergence_check import reason_to_pause
 from shardkv.standby.expiry import ClockReading, note_early_expiry, read_clocks
 from shardkv.standby.late_objects import before_gap, last_whole
-from shardkv.standby.pausing import reason_to_pause
 from shardkv.standby.positions import KeyspacePosition, Positions, own_identity
 from shardkv.standby.source import LastMarks, StandbySource, stored_as
 from shardkv.standby.steps import STEP_BYTES, ApplierStep

@@ -9,8 +9,8 @@ from shardkv.control.status import role_status
 from shardkv.standby import (
     copies,
     creating,
+    divergence_check,
     expiry,
-    pausing,
     promotion,
     promotion_records,
     steps,
@@ -309,11 +309,11 @@ STANDBY_REMOVALS = {
         "writes of a test",
         (Applier._must_hold, "has_started_rehearsal or ", ""),
     ),
-    "Y18": (_EMPTIED, GIVEN_UP, (pausing._is_unrelated, "had.isdisjoint(has)", "False")),
+    "Y18": (_EMPTIED, GIVEN_UP, (divergence_check._is_unrelated, "had.isdisjoint(has)", "False")),
     "Y18/cancelled": (
         "emptied_source_is_made_an_ordinary_cluster",
         GIVEN_UP,
-        (pausing._is_unrelated, " and now.emptied <= before.emptied", ""),
+        (divergence_check._is_unrelated, " and now.emptied <= before.emptied", ""),
     ),
     "Y19": (
         "promotion_is_undone_after_it_has_issued_versions",
@@ -331,13 +331,13 @@ STANDBY_REMOVALS = {
         FALLEN,
         (promotion._new_claim, "0 if is_past", "0 if True"),
     ),
-    "Y20": (_PUT_BACK, GIVEN_UP, (pausing.reason_to_pause, 'history == "forked"', "False"), _NOT_UNDONE),
+    "Y20": (_PUT_BACK, GIVEN_UP, (divergence_check.reason_to_pause, 'history == "forked"', "False"), _NOT_UNDONE),
     "Y20/follow": (
         _PUT_BACK,
         GIVEN_UP,
         (series_maintenance.resume_series, "(reason := why_no_proof(", "0 and (reason := why_no_proof("),
         (
-            pausing.reason_to_pause,
+            divergence_check.reason_to_pause,
             'history == "forked"',
             "history == 'forked' and not _continues_a_series(positions, marks)",
         ),
