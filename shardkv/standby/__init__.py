@@ -16,7 +16,7 @@
     applier            one round of all that
     promotion_records  writes and withdraws the records of a promotion
     creating           `standby create` and `cancel`; `replacing` decides which clusters it may delete
-    running            `standby run`; `watching` is its part while the cluster is no standby
+    running            `standby run`; `peer_monitor` is its part while the cluster is no standby
     promotion          `standby promote`
     switching          `standby switch`
     stopping           `stop-writes`, `resume-writes`, `dismiss`, and the reopening of a source

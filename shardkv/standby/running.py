@@ -21,9 +21,9 @@ from shardkv.errors import (
     UnsupportedFormat,
 )
 from shardkv.standby.applier import Applier, advising_on_room
+from shardkv.standby.peer_monitor import PeerMonitor
 from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.standby.source import StandbySource
-from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.role_changes import check_writer, start_applier
@@ -51,7 +51,7 @@ class StandbyRun:
         """When it first saw that writer."""
         self._notice = ""
         self._failures = 0
-        self._watch: OtherSiteWatch | None = None
+        self._watch: PeerMonitor | None = None
         self._lag = ReplicationLag()
         self._lag_keyspace = ""
         """The `keyspace` of the role that they belong to."""
@@ -103,7 +103,7 @@ class StandbyRun:
 
     def _watch_other_site(self, topology: Topology) -> None:
         self._tell("This cluster is no standby. Waiting until `standby create` or a switch makes it one.")
-        self._watch = self._watch or OtherSiteWatch(self._site, self._location)
+        self._watch = self._watch or PeerMonitor(self._site, self._location)
         self._lag_keyspace = ""
         self._watch.tell_sources(topology)
         try:

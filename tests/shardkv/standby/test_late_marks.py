@@ -10,10 +10,10 @@ from shardkv.backup.location.changes_format import ChangesHeader, Mark, MarkedRo
 from shardkv.backup.location.format import BackupDamage
 from shardkv.backup.location.series_ends import SeriesEnd, write_ends
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.standby import peer_monitor
 from shardkv.standby import source as source_module
-from shardkv.standby import watching
+from shardkv.standby.peer_monitor import LATE_PAUSE_MAX_S, LATE_WARNING_S, PeerMonitor
 from shardkv.standby.source import StandbySource, stored_clusters
-from shardkv.standby.watching import LATE_PAUSE_MAX_S, LATE_WARNING_S, OtherSiteWatch
 from shardkv.topology.view import Topology
 
 ID, OTHER_ID = "000001-20260101T000000Z", "000002-20260101T000000Z"
@@ -42,7 +42,7 @@ def test_an_end_of_0_8_0_has_the_cluster_of_an_earlier_mark(source):
 
 
 def role_in(source, *ends):
-    other = OtherSiteWatch(None, source.location)._update(source, "west", "east", [*ends])
+    other = PeerMonitor(None, source.location)._update(source, "west", "east", [*ends])
     return None if other is None else other.role
 
 
@@ -86,11 +86,11 @@ def test_a_missing_mark_is_looked_for_with_pauses_that_stay_short(source, monkey
 def warnings_after(source, monkeypatch):
     """Let one watch read the location each second, with these ends. Returns all its warnings so far."""
     now, site = 0, Mock()
-    for module in (source_module, watching):
+    for module in (source_module, peer_monitor):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(watching, "StandbySource", lambda *_: source)
+    monkeypatch.setattr(peer_monitor, "StandbySource", lambda *_: source)
     topology = site.cluster.topology.return_value = Topology()
-    watch = OtherSiteWatch(site, source.location)
+    watch = PeerMonitor(site, source.location)
 
     def read(seconds, *ends):
         nonlocal now

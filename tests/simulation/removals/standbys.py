@@ -11,21 +11,21 @@ from shardkv.standby import (
     creating,
     divergence_check,
     expiry,
+    peer_monitor,
     promotion,
     promotion_records,
     steps,
     stopping,
     switching,
-    watching,
 )
 from shardkv.standby.applier import Applier, note_undone
+from shardkv.standby.peer_monitor import PeerMonitor
 from shardkv.standby.positions import Positions
 from shardkv.standby.replacing import SourceCheck
 from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.standby.running import StandbyRun
 from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
-from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import SoleWriter
 from shardkv.topology import role_changes, starts
 from shardkv.topology.role import RoleDocument
@@ -126,15 +126,15 @@ STANDBY_REMOVALS = {
     "Y7/lag": (
         "source_sees_a_promotion_in_a_location_that_always_lags",
         BOTH,
-        (OtherSiteWatch._fetch_role, " or role.changes == end.role_changes", ""),
+        (PeerMonitor._fetch_role, " or role.changes == end.role_changes", ""),
     ),
-    "Y7/marks": (_BY_MARKS, BOTH, (OtherSiteWatch.read_location, "self._heed_promotion(", "(")),
+    "Y7/marks": (_BY_MARKS, BOTH, (PeerMonitor.read_location, "self._heed_promotion(", "(")),
     "Y7/owed": (
         "record_of_a_promotion_can_be_written_only_later",
         BOTH,
-        (OtherSiteWatch.tell_sources, "if is_owed", "if False"),
+        (PeerMonitor.tell_sources, "if is_owed", "if False"),
     ),
-    "Y7/untold": (_UNTOLD, "without the location has", (OtherSiteWatch._heed_promotion, "claim.stops", "True")),
+    "Y7/untold": (_UNTOLD, "without the location has", (PeerMonitor._heed_promotion, "claim.stops", "True")),
     "Y7/chain": (_CHAIN, BOTH, (promotion._new_claim, "upstream.origins", "upstream.origins[:1]")),
     "Y7/accepted": (_BY_MARKS, ACCEPTED, (role_changes.reopen, "if each.term]", "if False]")),
     "Y7/unread": (
@@ -236,9 +236,9 @@ STANDBY_REMOVALS = {
         "twice",
         (ClusterBond.check_repeats, "self.moved_at >= started", "False"),
     ),
-    "Y11": (_BY_MARKS, HIDES, (OtherSiteWatch.read_location, "self._note_state(", "(")),
+    "Y11": (_BY_MARKS, HIDES, (PeerMonitor.read_location, "self._note_state(", "(")),
     "Y11/second": (_TWO, "does not name", (promotion_records.siblings_in, "not is_past(each)", "False")),
-    "Y11/first": (_TWO, HIDES, (OtherSiteWatch.read_location, "self._read_siblings(", "(")),
+    "Y11/first": (_TWO, HIDES, (PeerMonitor.read_location, "self._read_siblings(", "(")),
     "Y12": ("follow_stops_with_its_clock_ahead", LOW, (role_status._site, "summary.age_ms or 0", "0")),
     "Y12/first-read": (
         "follow_stops_with_its_clock_ahead",
@@ -324,7 +324,7 @@ STANDBY_REMOVALS = {
     "Y19/reopened": (
         "reopened_source_is_stopped_after_all",
         FALLEN,
-        (OtherSiteWatch._note_state, "theirs.term_min >= role.term_min", "False"),
+        (PeerMonitor._note_state, "theirs.term_min >= role.term_min", "False"),
     ),
     "Y19/sibling": (
         "second_standby_is_promoted_after_the_first",
@@ -383,11 +383,11 @@ STANDBY_REMOVALS = {
     "Y11/restored": (
         "lost_source_is_restored_beside_its_successor",
         HIDES,
-        (watching._is_rebuilt_beside, "return term", "return 0 and term"),
+        (peer_monitor._is_rebuilt_beside, "return term", "return 0 and term"),
     ),
     "Y11/third": (
         "source_switches_to_a_third_site_before_it_is_told",
         "outlasted its cause",
-        (OtherSiteWatch.read_location, "self._note_third_site(", "("),
+        (PeerMonitor.read_location, "self._note_third_site(", "("),
     ),
 }

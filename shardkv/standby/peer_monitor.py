@@ -1,4 +1,4 @@
-"""`OtherSiteWatch`: what `standby run` does while its cluster is no standby (Y7 and Y11).
+"""`PeerMonitor`: what `standby run` does while its cluster is no standby (Y7 and Y11).
 
 It reads the record of the ends in the other site's location, and fetches a mark only if the role there has changed.
 """
@@ -56,7 +56,7 @@ class _OtherSite:
     """Those of its ends then. A restore starts new ones, and raises its term."""
 
 
-class OtherSiteWatch:
+class PeerMonitor:
     """Its methods raise the errors of the cluster and of the location. Create a new one after a time as a standby."""
 
     def __init__(self, site: SiteAccess, location: Location) -> None:
