@@ -15,7 +15,7 @@
     divergence_check   notices a source whose marks no longer continue the standby's data
     applier            one round of all that
     promotion_records  writes and withdraws the records of a promotion
-    creating           `standby create` and `cancel`; `replacing` decides which clusters it may delete
+    creating           `standby create` and `cancel`; `overwrite_check` decides which clusters it may delete
     running            `standby run`; `peer_monitor` is its part while the cluster is no standby
     promotion          `standby promote`
     switching          `standby switch`

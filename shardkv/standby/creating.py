@@ -8,10 +8,10 @@ from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.backup.location.repository import Location
 from shardkv.control.state.keyspaces import DEFAULT_KEYSPACE
 from shardkv.errors import InvalidArgument
+from shardkv.standby.overwrite_check import OverwriteCheck
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion import unconfirmed
 from shardkv.standby.promotion_records import withdraw_claim, withdraw_from
-from shardkv.standby.replacing import SourceCheck
 from shardkv.standby.results import SiteChange
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import SiteAccess, SoleWriter, displacing, new_keyspace_name
@@ -36,7 +36,7 @@ def create(
         """`run` and `follow` change the role too, so each attempt repeats the checks."""
         nonlocal marks
         role_changes.check_same_time(role, seen)
-        check = SourceCheck(site, source, role, own_id)
+        check = OverwriteCheck(site, source, role, own_id)
         check.check_no_circle()
         if not replaces:
             _check_empty(site)

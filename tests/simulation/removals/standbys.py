@@ -19,9 +19,9 @@ from shardkv.standby import (
     switching,
 )
 from shardkv.standby.applier import Applier, note_undone
+from shardkv.standby.overwrite_check import OverwriteCheck
 from shardkv.standby.peer_monitor import PeerMonitor
 from shardkv.standby.positions import Positions
-from shardkv.standby.replacing import SourceCheck
 from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.standby.running import StandbyRun
 from shardkv.standby.source import StandbySource
@@ -277,7 +277,7 @@ STANDBY_REMOVALS = {
     "Y14/circle": (
         "site_that_has_taken_over_is_told_to_follow_its_new_standby",
         "No site",
-        (SourceCheck.check_deletion, "self.check_no_circle()", "pass"),
+        (OverwriteCheck.check_deletion, "self.check_no_circle()", "pass"),
     ),
     "Y14/rehearsal": (
         "rehearsal_is_ended_at_the_wrong_site",
@@ -287,7 +287,7 @@ STANDBY_REMOVALS = {
     "Y14/old-marks": (
         "source_is_told_to_follow_old_marks_of_its_standby",
         "No site",
-        (SourceCheck._check_followed_source, "if not self._are_fresh:", "if False:"),
+        (OverwriteCheck._check_followed_source, "if not self._are_fresh:", "if False:"),
     ),
     "Y14/tested": (
         "source_is_told_to_follow_a_standby_of_its_rehearsal",

@@ -14,7 +14,7 @@ NEW_MARKS = 2
 _ANYWAY = "To delete this cluster's data anyway, pass --accept-no-writable-site."
 
 
-class SourceCheck:
+class OverwriteCheck:
     """Each check raises InvalidArgument. `marks`: the newest ones that they have read."""
 
     def __init__(self, site: SiteAccess, source: StandbySource, ours: RoleDocument, own_id: str) -> None:
