@@ -4,7 +4,7 @@ Without I/O:
 
     format, payloads     what is stored
     job_changes          each change of a job, as one conditional write or MOVE
-    outlook              when an idle worker looks for jobs again
+    poll_schedule        when an idle worker looks for jobs again
     periodic, cron       the times of periodic jobs
     solitude             lets a job that may kill its workers run alone in its process
     failures             the text of a dead letter

@@ -12,7 +12,7 @@ from shardkv import Periodic, UnsupportedFormat
 from shardkv.queues import format, job_changes
 from shardkv.queues.arguments import RetryPolicy
 from shardkv.queues.format import QueueKeys, decode_job, encode_job, new_token, queue_of
-from shardkv.queues.outlook import Outlook
+from shardkv.queues.poll_schedule import PollSchedule
 
 
 def golden(number):
@@ -139,22 +139,22 @@ def test_the_backoff_doubles_up_to_its_limit():
 
 
 def test_an_idle_worker_wakes_only_for_a_due_time_or_a_lease():
-    outlook, ((key, _, _),) = Outlook(KEYS), new_rows(["later"], delay=61)
-    assert outlook.start_sweep(0, is_last_chance=False)
-    outlook.end_sweep(0, math.inf, 0)
-    outlook.end_look(outlook.start_look(), math.inf)
-    assert outlook.wake_at == math.inf
-    outlook.on_changes({key: True}, now=0, now_us=NOW_US)
-    assert outlook.wake_at == 61
-    outlook.on_changes({key: False}, now=5, now_us=NOW_US)
-    assert outlook.wake_at == 6
+    schedule, ((key, _, _),) = PollSchedule(KEYS), new_rows(["later"], delay=61)
+    assert schedule.start_sweep(0, is_last_chance=False)
+    schedule.end_sweep(0, math.inf, 0)
+    schedule.end_look(schedule.start_look(), math.inf)
+    assert schedule.wake_at == math.inf
+    schedule.on_changes({key: True}, now=0, now_us=NOW_US)
+    assert schedule.wake_at == 61
+    schedule.on_changes({key: False}, now=5, now_us=NOW_US)
+    assert schedule.wake_at == 6
 
 
 def test_a_look_does_not_undo_the_news_that_arrive_during_it():
-    outlook = Outlook(KEYS)
-    outlook.on_new_jobs(1)
-    look = outlook.start_look()
-    assert outlook.wake_at == 1
-    outlook.on_new_jobs(7)
-    outlook.end_look(look, math.inf)
-    assert outlook.wake_at == 7
+    schedule = PollSchedule(KEYS)
+    schedule.on_new_jobs(1)
+    look = schedule.start_look()
+    assert schedule.wake_at == 1
+    schedule.on_new_jobs(7)
+    schedule.end_look(look, math.inf)
+    assert schedule.wake_at == 7

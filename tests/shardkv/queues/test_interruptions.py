@@ -88,7 +88,7 @@ def test_a_taken_job_with_one_attempt_runs_once_unless_interruptions_are_allowed
     with pytest.raises(SystemExit), jobs[0]:
         raise SystemExit
     end_leases(engine)
-    queue._workers().taker._outlook.on_taken(0)  # as a new worker would, it sweeps first
+    queue._workers().taker._poll_schedule.on_taken(0)  # as a new worker would, it sweeps first
     engine.queue("q", max_attempts=1, max_interruptions=10).take_many(9)  # it reclaims the rest of the batch
     dead = {letter.id for letter in queue.dead_letters()}
     assert dead == (set() if runs_again else {job.id for job in jobs})
@@ -112,7 +112,7 @@ def test_only_the_job_that_kills_workers_dies(db):
         sizes.append(len(jobs))
         if any(job.payload == 3 for job in jobs):
             end_leases(db)
-            queue._workers().taker._outlook.on_taken(0)  # as a new worker would, it sweeps first
+            queue._workers().taker._poll_schedule.on_taken(0)  # as a new worker would, it sweeps first
         else:
             done += [job.payload for job in jobs]
             queue.finish_many(jobs)

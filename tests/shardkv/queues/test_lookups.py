@@ -25,7 +25,7 @@ def one_of_each(db):
 
 @pytest.fixture(autouse=True)
 def no_regular_sweeps(monkeypatch):
-    monkeypatch.setattr("shardkv.queues.outlook.SWEEP_INTERVAL_S", 600)
+    monkeypatch.setattr("shardkv.queues.poll_schedule.SWEEP_INTERVAL_S", 600)
 
 
 def test_a_job_is_found_and_cancelled_in_every_state(db):

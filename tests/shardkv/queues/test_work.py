@@ -121,7 +121,7 @@ def test_a_job_of_work_with_one_attempt_returns_after_its_lease_if_interruptions
     with working(queue.work, lambda job: started.set() or done.wait(WAIT_S)):
         assert started.wait(WAIT_S)
         end_leases(engine)
-        queue._workers().taker._outlook.on_taken(0)  # as a new worker would, it sweeps first
+        queue._workers().taker._poll_schedule.on_taken(0)  # as a new worker would, it sweeps first
         job = queue.take()
         done.set()
     assert (job.payload, job.interruptions) == ("job", 1)
@@ -215,7 +215,7 @@ def make_suspects(db, queue, payloads):
     for _ in range(2):
         assert queue.take_many(len(payloads) + 1)
         end_leases(db)
-        queue._workers().taker._outlook.on_taken(0)  # as a new worker would, it sweeps first
+        queue._workers().taker._poll_schedule.on_taken(0)  # as a new worker would, it sweeps first
 
 
 def test_many_suspects_run_one_after_the_other_without_a_delay(engine):

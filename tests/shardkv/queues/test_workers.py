@@ -81,7 +81,7 @@ def test_a_busy_worker_needs_two_requests_for_a_job(connect):
     db.queue("q").put_many(range(64))
     calls = count_calls(db, "_move", "scan", "write", "get", "get_many", "watch")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.queues.outlook.SWEEP_INTERVAL_S", 600)
+        patch.setattr("shardkv.queues.poll_schedule.SWEEP_INTERVAL_S", 600)
         queue = db.queue("q")
         for _ in range(64):
             with queue.take(lease=600):

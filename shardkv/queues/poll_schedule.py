@@ -1,4 +1,4 @@
-"""`Outlook`: when the idle workers of one client should ask a queue for jobs again. Pure. Seconds are monotonic.
+"""`PollSchedule`: when the idle workers of one client should ask a queue for jobs again. Pure. Seconds are monotonic.
 
 A *look* asks the node for the first ready jobs. A *sweep* finds the running jobs whose lease has ended.
 """
@@ -15,7 +15,7 @@ SWEEP_GAP_PER_JOB_S = 0.001
 """A sweep reads the keys of all running jobs. This gap keeps its share of the time small, however many there are."""
 
 
-class Outlook:
+class PollSchedule:
     def __init__(self, keys: QueueKeys) -> None:
         self._keys = keys
         self._look_at = math.inf
