@@ -6,7 +6,7 @@ Without I/O:
     job_changes          each change of a job, as one conditional write or MOVE
     poll_schedule        when an idle worker looks for jobs again
     periodic, cron       the times of periodic jobs
-    solitude             lets a job that may kill its workers run alone in its process
+    exclusive_run        lets a job that may kill its workers run alone in its process
     failures             the text of a dead letter
     arguments, reports   what a program passes, and what it gets
 

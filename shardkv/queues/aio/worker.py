@@ -29,8 +29,8 @@ from shardkv.queues.aio.handlers import AsyncHandlerResults
 from shardkv.queues.aio.job import AsyncQueueJob
 from shardkv.queues.aio.sources import take_first
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
+from shardkv.queues.exclusive_run import exclusive_run_of_process
 from shardkv.queues.periodic import Periodic
-from shardkv.queues.solitude import solitude_of_process
 from shardkv.queues.termination import HandlerNotRun, exit_child, termination
 lazy from shardkv.queues.aio.queue import AsyncQueue
 
@@ -78,7 +78,7 @@ class AsyncQueueWorker:
         self._mutex = threading.Lock()
         self._runners: list[AsyncQueueRunner] = []
         """Those that have not returned, including abandoned ones."""
-        self._solitude = solitude_of_process()
+        self._exclusive_run = exclusive_run_of_process()
         self._other_work = 0
         """The number of other threads or tasks that have not returned."""
         self._supervisor = AsyncWakeup()
@@ -143,7 +143,7 @@ class AsyncQueueWorker:
             runner.is_abandoned = True
         if runner.task is not None:  # asyncio only
             runner.task.cancel()  # asyncio only
-        self._solitude.leave(runner)
+        self._exclusive_run.leave(runner)
         return job
 
     def _stop_taking(self) -> None:
@@ -201,7 +201,7 @@ class AsyncQueueWorker:
         take = partial(take_first, self._queues, self._wanted, runner.wakeup, is_stopping)
         try:
             while not (is_stopping() or runner.is_abandoned):
-                if self._solitude.bars(self):
+                if self._exclusive_run.bars(self):
                     await asyncio.sleep(CHECK_INTERVAL_S)
                     continue
                 for job in await self._through_outages(take, "take", is_stopping) or ():
@@ -228,7 +228,7 @@ class AsyncQueueWorker:
                 raise
             log.warning("job_not_started queue=%r job=%s reason=%s", job.queue, job.id, problem)
         finally:
-            self._solitude.leave(runner)
+            self._exclusive_run.leave(runner)
 
     async def _isolate(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> None:
         """Wait until no other job runs in this process. If that then dies, this job is to blame.
@@ -236,24 +236,24 @@ class AsyncQueueWorker:
         After a lease, the job runs in company and without blame, so that a long job does not keep all runners idle.
         """
         lease_s = self._options.lease_s
-        if not self._solitude.claim(runner, self, lease_s):
+        if not self._exclusive_run.claim(runner, self, lease_s):
             return
         log.info("job_runs_alone queue=%r job=%s", job.queue, job.id)
         deadline = time.monotonic() + lease_s
         while not self._is_stopping and time.monotonic() < deadline:
-            if self._solitude.is_quiet:
-                self._solitude.claim(runner, self, math.inf)
+            if self._exclusive_run.is_quiet:
+                self._exclusive_run.claim(runner, self, math.inf)
                 await job._isolate()
                 job.keep()
-                self._solitude.claim(runner, self, lease_s)
+                self._exclusive_run.claim(runner, self, lease_s)
                 return
             await asyncio.sleep(CHECK_INTERVAL_S)
-        self._solitude.leave(runner)
+        self._exclusive_run.leave(runner)
 
     def _admit(self, runner: AsyncQueueRunner, job: AsyncQueueJob[Any]) -> bool:
         """Make a job that of its runner, unless the worker is stopping or another job must run alone."""
         with self._mutex:
-            if self._is_stopping or not self._solitude.enter(runner, self):
+            if self._is_stopping or not self._exclusive_run.enter(runner, self):
                 return False
             runner.deadline = time.monotonic() + self._options.time_limit_s
             runner.job = job

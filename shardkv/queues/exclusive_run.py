@@ -1,4 +1,4 @@
-"""`Solitude`: lets a job that may kill its workers run alone in its process, across all calls of `work`.
+"""`ExclusiveRun`: lets a job that may kill its workers run alone in its process, across all calls of `work`.
 
 Invariant: while a claim bars a worker, that worker starts no job.
 """
@@ -9,7 +9,7 @@ import time
 from weakref import WeakSet
 
 
-class Solitude:
+class ExclusiveRun:
     """The runners of one process that have a job, and the one that must be alone. Any thread may call."""
 
     def __init__(self) -> None:
@@ -55,9 +55,9 @@ class Solitude:
                 self._runner = self._worker = None
 
 
-_by_pid: dict[int, Solitude] = {}
+_by_pid: dict[int, ExclusiveRun] = {}
 
 
-def solitude_of_process() -> Solitude:
+def exclusive_run_of_process() -> ExclusiveRun:
     """A forked child has none of its parent's jobs."""
-    return _by_pid.setdefault(os.getpid(), Solitude())
+    return _by_pid.setdefault(os.getpid(), ExclusiveRun())
