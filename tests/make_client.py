@@ -33,7 +33,7 @@ TWINS = (
     "logs/blocking/log.py",
     "logs/blocking/protocols.py",
     "logs/blocking/transaction.py",
-    "queues/blocking/dating.py",
+    "queues/blocking/commit_order.py",
     "queues/blocking/job.py",
     "queues/blocking/keeper.py",
     "queues/blocking/listener.py",

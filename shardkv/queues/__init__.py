@@ -14,7 +14,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
 
     store                reads and writes the keys of one queue
     unique, schedules    find the holder of a unique key; put the jobs of periods
-    dating               keeps the jobs of a transaction behind those of earlier commits
+    commit_order         keeps the jobs of a transaction behind those of earlier commits
     lookups              finds, lists, counts and cancels jobs
     moves                sends a MOVE, or imitates it where no node can serve it
     taker                takes the jobs of one queue, and returns those of dead workers

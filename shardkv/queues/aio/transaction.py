@@ -9,7 +9,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.layers.coroutines import must_be_awaited
 from shardkv.queues import job_changes
-from shardkv.queues.aio.dating import AsyncJobDating
+from shardkv.queues.aio.commit_order import AsyncJobCommitOrder
 from shardkv.queues.aio.job import AsyncQueueJob, require_job_of
 from shardkv.queues.aio.lookups import AsyncQueueLookups
 from shardkv.queues.aio.store import AsyncQueueStore, new_jobs
@@ -92,7 +92,7 @@ class AsyncTransactionQueue[Payload = Any]:
     def _buffer(self, tx: AsyncRawTransaction, changes: dict[str, JobChange]) -> list[str]:
         with tx._step_lock:
             tx.put_many(dict(put for change in changes.values() for put in change.puts))
-            tx._layers.state(AsyncJobDating).note(tx, self._keys, changes)
+            tx._layers.state(AsyncJobCommitOrder).note(tx, self._keys, changes)
         for id, change in changes.items():
             self._own_jobs[self.name, id] = [key for key, _ in change.puts]
         return list(changes)

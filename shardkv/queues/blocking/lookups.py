@@ -7,7 +7,7 @@ from shardkv.queues.reports import JobState, QueueCounts
 from shardkv.wire.spans import next_prefix
 
 NEARBY_JOBS = 1000
-"""How far behind the time of its id `find` first looks for a job that got the time of its commit (dating.py)."""
+"""How far behind the time of its id `find` first looks for a job that got the time of its commit (commit_order.py)."""
 
 
 class QueueLookups:

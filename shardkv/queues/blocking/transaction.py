@@ -9,7 +9,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.layers.blocking import RawTransaction
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import UniqueWhile, check_unique_while, to_id
-from shardkv.queues.blocking.dating import JobDating
+from shardkv.queues.blocking.commit_order import JobCommitOrder
 from shardkv.queues.blocking.job import QueueJob, require_job_of
 from shardkv.queues.blocking.lookups import QueueLookups
 from shardkv.queues.blocking.store import QueueStore, new_jobs
@@ -88,7 +88,7 @@ class TransactionQueue[Payload = Any]:
     def _buffer(self, tx: RawTransaction, changes: dict[str, JobChange]) -> list[str]:
         with tx._step_lock:
             tx.put_many(dict(put for change in changes.values() for put in change.puts))
-            tx._layers.state(JobDating).note(tx, self._keys, changes)
+            tx._layers.state(JobCommitOrder).note(tx, self._keys, changes)
         for id, change in changes.items():
             self._own_jobs[self.name, id] = [key for key, _ in change.puts]
         return list(changes)

@@ -16,13 +16,13 @@ def set_limit(monkeypatch, name, value):
 
 @pytest.fixture
 def slow_commits(monkeypatch):
-    set_limit(monkeypatch, "dating.FRESH_US", 0)
-    set_limit(monkeypatch, "dating.LOOKUP_TIMEOUT_S", 60)
+    set_limit(monkeypatch, "commit_order.FRESH_US", 0)
+    set_limit(monkeypatch, "commit_order.LOOKUP_TIMEOUT_S", 60)
 
 
 @pytest.fixture
 def quick_commits(monkeypatch):
-    set_limit(monkeypatch, "dating.FRESH_US", 10**12)
+    set_limit(monkeypatch, "commit_order.FRESH_US", 10**12)
 
 
 def payloads(queue):
@@ -99,7 +99,7 @@ def test_only_a_slow_commit_looks_for_later_jobs_and_needs_no_answer(connect, qu
         tx.get("price")
         quick = tx.queue("q").put_unique("quick", unique="a")
     assert not scans
-    set_limit(monkeypatch, "dating.FRESH_US", 0)
+    set_limit(monkeypatch, "commit_order.FRESH_US", 0)
     slow = db.transact(lambda tx: tx.queue("q").put("slow"))
     monkeypatch.undo()
     assert len(scans) == 1 and has_time_of_id(db, quick) and not has_time_of_id(db, slow)

@@ -8,7 +8,7 @@ from shardkv.queues.aio.queue import AsyncQueue
 from shardkv.queues.aio.store import AsyncQueueStore
 from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.aio.transaction import AsyncTransactionQueue
-from shardkv.queues.blocking import dating, schedules
+from shardkv.queues.blocking import commit_order, schedules
 from shardkv.queues.blocking.listener import QueueListener
 from shardkv.queues.blocking.moves import QueueMover
 from shardkv.queues.blocking.queue import Queue
@@ -40,7 +40,7 @@ QUEUE_REMOVALS = {
         "of 'jobs', attempt",  # a job has two holders, or one has deleted the payload of the other
         *((each._write, " | versions", "") for each in (AsyncQueueMover, QueueMover)),
     ),
-    "queue/commit-order": (SLOW, "earlier commit", (dating._are_fresh, "return is_fresh and", "return True or")),
+    "queue/commit-order": (SLOW, "earlier commit", (commit_order._are_fresh, "return is_fresh and", "return True or")),
     "queue/dated-unique": (
         SLOW,
         "lost its unique key",

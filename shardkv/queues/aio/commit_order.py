@@ -1,13 +1,19 @@
-"""Generated from queues/aio/dating.py by `python -m tests.make_client`: change that file."""
+"""Keeps the jobs of a transaction behind those of earlier commits.
+
+The key of a ready job has the time of its put. If a later job is queued by the time of the commit, the attempt's jobs
+of that priority get the time of the commit instead. So do jobs whose keys are not in the order of their puts, because
+the clock is coarse or was set back. Their ids stay, and then no longer lead to their keys, which makes `find` slower.
+So no other job is dated again.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from shardkv.errors import ShardKVError
-from shardkv.layers.blocking import RawStore, RawTransaction
+from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.queues import job_changes
-from shardkv.queues.blocking.store import wall_us
+from shardkv.queues.aio.store import wall_us
 from shardkv.queues.format import TIME_LENGTH, QueueKeys
 from shardkv.queues.job_changes import JobChange
 from shardkv.wire.spans import next_prefix
@@ -29,13 +35,13 @@ class _RankedJobs:
     rows: list[tuple[bytes, bytes]] = field(default_factory=list)
 
 
-class JobDating:
+class AsyncJobCommitOrder:
     """The jobs that one attempt puts."""
 
     def __init__(self) -> None:
         self._by_rank: dict[bytes, _RankedJobs] = {}
 
-    def note(self, tx: RawTransaction, keys: QueueKeys, changes: Mapping[str, JobChange]) -> None:
+    def note(self, tx: AsyncRawTransaction, keys: QueueKeys, changes: Mapping[str, JobChange]) -> None:
         """Note the jobs of one put, by id. They have the same priority and delay."""
         rows = [change.puts[0] for change in changes.values()]
         if not rows or not rows[0][0].startswith(keys.ready):
@@ -46,7 +52,7 @@ class JobDating:
             self._by_rank[rank] = _RankedJobs(keys, int(next(iter(changes))[:TIME_LENGTH], 16), tx._read_count)
         self._by_rank[rank].rows += rows
 
-    def _date_misplaced_jobs(self, tx: RawTransaction) -> None:
+    async def _date_misplaced_jobs(self, tx: AsyncRawTransaction) -> None:
         misplaced, slow = [], {}
         for rank, jobs in self._by_rank.items():
             if jobs.rows != sorted(jobs.rows):
@@ -54,19 +60,19 @@ class JobDating:
             elif not _are_fresh(tx, jobs):
                 slow[rank] = jobs
         if slow:
-            misplaced += _overtaken(tx._store, slow)
+            misplaced += await _overtaken(tx._store, slow)
         for jobs in misplaced:
             for now_us, (key, value) in enumerate(jobs.rows, wall_us()):
                 if tx._withdraw(key):  # unless the attempt has cancelled it
                     tx.put_many(dict(job_changes.dated(jobs.keys, key, value, now_us)))
 
 
-def _are_fresh(tx: RawTransaction, jobs: _RankedJobs) -> bool:
+def _are_fresh(tx: AsyncRawTransaction, jobs: _RankedJobs) -> bool:
     is_fresh = tx._read_count == jobs.reads_before and wall_us() - jobs.first_put_us < FRESH_US
     return is_fresh and not tx._store._layers.is_embedded
 
 
-def _overtaken(db: RawStore, by_rank: Mapping[bytes, _RankedJobs]) -> list[_RankedJobs]:
+async def _overtaken(db: AsyncRawStore, by_rank: Mapping[bytes, _RankedJobs]) -> list[_RankedJobs]:
     """Return the jobs that may have a later one in their queue, with one lookup for all queues and priorities.
 
     The lookup is not part of the transaction, or every other put would be a conflict.
@@ -74,7 +80,7 @@ def _overtaken(db: RawStore, by_rank: Mapping[bytes, _RankedJobs]) -> list[_Rank
     by_range = {(jobs.rows[0][0], next_prefix(rank)): jobs for rank, jobs in by_rank.items()}
     options: dict[str, Any] = {"timeout": LOOKUP_TIMEOUT_S} if db._layers.takes_timeouts else {}
     try:
-        later = db.scan_many(by_range, limit=1, keys_only=True, **options)
+        later = await db.scan_many(by_range, limit=1, keys_only=True, **options)
     except ShardKVError:
         return [*by_range.values()]
     return [jobs for span, jobs in by_range.items() if later[span]]
