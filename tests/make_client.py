@@ -35,7 +35,7 @@ TWINS = (
     "logs/blocking/transaction.py",
     "queues/blocking/commit_order.py",
     "queues/blocking/job.py",
-    "queues/blocking/keeper.py",
+    "queues/blocking/lease_renewal.py",
     "queues/blocking/listener.py",
     "queues/blocking/lookups.py",
     "queues/blocking/moves.py",

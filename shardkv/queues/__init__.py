@@ -20,7 +20,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     taker                takes the jobs of one queue, and returns those of dead workers
     listener, waiting    the watch for new jobs, and the line of idle workers that it wakes
     sources              takes from the first of several queues that has a job, and waits for one
-    job, keeper          a job that a worker holds, and the renewal of its lease
+    job, lease_renewal   a job that a worker holds, and the renewal of its lease
     worker               the loop behind `work`; `termination` tells it about SIGTERM
     queue, transaction   the public queues
     background           tasks or threads; its twin is written by hand

@@ -15,7 +15,7 @@ from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_lease_s
 from shardkv.queues.blocking.background import current_owner
-from shardkv.queues.blocking.keeper import JobBatch, JobKeeper, batches_of, first_lease_end
+from shardkv.queues.blocking.lease_renewal import JobBatch, JobRenewer, batches_of, first_lease_end
 from shardkv.queues.blocking.listener import QueueListeners
 from shardkv.queues.blocking.store import QueueStore, wall_us
 from shardkv.queues.blocking.taker import QueueTaker
@@ -129,14 +129,14 @@ class QueueJob[Payload = Any]:
         """Hold the job for `lease` seconds from now. Default: the length of its last lease."""
         self._lease_s = self._lease_s if lease is None else to_lease_s(lease)
         self._require_held()
-        self._workers.keeper.renew([self], batches_of([self]))
+        self._workers.renewer.renew([self], batches_of([self]))
         self._require_held()
-        self._workers.keeper.reschedule(self)
+        self._workers.renewer.reschedule(self)
 
     def keep(self) -> None:
         """Renew the lease in the background, until the job ends or nothing refers to this object."""
         self._require_held()
-        self._workers.keeper.add(self)
+        self._workers.renewer.add(self)
 
     def check(self) -> None:
         """Raise LeaseLost if the job is no longer held, or its lease may have ended. It sends no request."""
@@ -181,7 +181,7 @@ class QueueJob[Payload = Any]:
 
     def _isolate(self) -> None:
         """Record that its worker runs no other job, so that the end of its lease uses an attempt."""
-        self._workers.keeper.discard([self])
+        self._workers.renewer.discard([self])
         leased_at = time.monotonic()
         token = new_token(os.urandom(8), is_solo=True)
         change, key = job_changes.retake(self._keys, self._stored, token, self._lease_s)
@@ -226,13 +226,13 @@ class QueueWorkers:
         self.owner = owner
         self.listeners = listeners
         self.taker = QueueTaker(store, holder=self)
-        self._keepers: dict[int, JobKeeper] = {}
+        self._renewers: dict[int, JobRenewer] = {}
 
     @property
-    def keeper(self) -> JobKeeper:
+    def renewer(self) -> JobRenewer:
         """That of this process. A forked child may keep a job that its parent has taken, but lacks its threads."""
         pid = os.getpid()
-        return self._keepers.get(pid) or self._keepers.setdefault(pid, JobKeeper(self.store))
+        return self._renewers.get(pid) or self._renewers.setdefault(pid, JobRenewer(self.store))
 
     def end(self, jobs: Sequence[QueueJob[Any]], changes: Sequence[JobChange]) -> None:
         """Apply the last change of each job that is held. Raises LeaseLost for the others.
@@ -240,7 +240,7 @@ class QueueWorkers:
         After any other error, the leases are no longer renewed, so the jobs return unless the caller tries again.
         """
         batches = batches_of(jobs)
-        self.keeper.discard(jobs)
+        self.renewer.discard(jobs)
         held = {job: change for job, change in zip(jobs, changes, strict=True) if job._state == "held"}
         with before_lease_ends(first_lease_end(held)):
             outdated = self.store.apply_each(list(held.values()))
@@ -256,7 +256,7 @@ class QueueWorkers:
         """Renew the rest of these batches if that is due: their worker has just shown that it is alive."""
         now = time.monotonic()
         if due := [batch for batch in batches if batch.renew_at <= now]:
-            self.keeper.try_renew([], due)
+            self.renewer.try_renew([], due)
 
 
 def require_job_of(db: RawStore, keys: QueueKeys, job: QueueJob[Any]) -> None:

@@ -27,7 +27,7 @@ from shardkv.queues.arguments import (
 )
 from shardkv.queues.blocking.background import current_owner
 from shardkv.queues.blocking.job import QueueJob, QueueWorkers, require_job_of
-from shardkv.queues.blocking.keeper import JobBatch, batches_of
+from shardkv.queues.blocking.lease_renewal import JobBatch, batches_of
 from shardkv.queues.blocking.listener import QueueListeners
 from shardkv.queues.blocking.lookups import QueueLookups
 from shardkv.queues.blocking.schedules import put_periodic
@@ -202,7 +202,7 @@ class Queue[Payload = Any]:
                 job._workers is workers and job._state == "held" for job in done
             ):
                 batches = batches_of(done)
-                workers.keeper.discard(done)
+                workers.renewer.discard(done)
                 workers.on_progress(batches)
                 with suppress(ConditionFailed):  # `finish_many` finds out which jobs are lost
                     jobs = self._take_now(wanted, finish=done)

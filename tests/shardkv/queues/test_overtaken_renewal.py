@@ -8,7 +8,7 @@ def test_a_late_renewal_does_not_shorten_an_extended_lease(tmp_path, monkeypatch
         queue = db.queue("jobs")
         queue.put("payload")
         job = queue.take(lease=100)
-        store = job._workers.keeper._store
+        store = job._workers.renewer._store
         apply_each = store.apply_each
 
         def overtaken(changes):

@@ -1,4 +1,4 @@
-"""Generated from queues/aio/keeper.py by `python -m tests.make_client`: change that file."""
+"""Generated from queues/aio/lease_renewal.py by `python -m tests.make_client`: change that file."""
 
 import logging
 import math
@@ -54,7 +54,7 @@ def first_lease_end(jobs: Iterable[QueueJob[Any]]) -> float:
     return min([job._held_until for job in jobs], default=math.inf)
 
 
-class JobKeeper:
+class JobRenewer:
     """Renews many leases in one write. Its thread or task runs only while there are kept jobs."""
 
     def __init__(self, store: QueueStore) -> None:

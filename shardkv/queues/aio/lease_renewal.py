@@ -1,4 +1,4 @@
-"""`AsyncJobKeeper`: renews the leases of kept jobs, and of the jobs that wait in their batches."""
+"""`AsyncJobRenewer`: renews the leases of kept jobs, and of the jobs that wait in their batches."""
 
 import logging
 import math
@@ -54,7 +54,7 @@ def first_lease_end(jobs: Iterable[AsyncQueueJob[Any]]) -> float:
     return min([job._held_until for job in jobs], default=math.inf)
 
 
-class AsyncJobKeeper:
+class AsyncJobRenewer:
     """Renews many leases in one write. Its thread or task runs only while there are kept jobs."""
 
     def __init__(self, store: AsyncQueueStore) -> None:
