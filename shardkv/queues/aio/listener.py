@@ -35,7 +35,7 @@ ENGINE_POLL_INTERVAL_S = 0.05
 log = logging.getLogger("shardkv.queues")
 
 
-class AsyncQueueAudience(Protocol):
+class AsyncQueueWaitGroup(Protocol):
     """Workers that wait for the same queues."""
 
     def is_waiting(self) -> bool:
@@ -56,13 +56,13 @@ class AsyncQueueListeners:
         self.may_be_wide = True
         """False once it is known that the user may read only single queues."""
 
-    async def serve(self, audience: AsyncQueueAudience, takers: Sequence[AsyncQueueTaker]) -> list[AsyncQueueListener]:
-        """Have listeners report to these takers while the audience waits. Returns them."""
+    async def serve(self, group: AsyncQueueWaitGroup, takers: Sequence[AsyncQueueTaker]) -> list[AsyncQueueListener]:
+        """Have listeners report to these takers while the group waits. Returns them."""
         with self.mutex:
             earlier = set(self.running)
             served = self._assign(takers)
             for listener, own in served.items():
-                listener.add(audience, own)
+                listener.add(group, own)
         for listener in served.keys() - earlier:
             spawn(listener.run, "shardkv-queue-watch")
         for listener, own in served.items():
@@ -90,19 +90,19 @@ class AsyncQueueListener:
         self.prefix = prefix
         self._listeners = listeners
         self._is_wide = is_wide
-        self._audiences: dict[AsyncQueueAudience, Sequence[AsyncQueueTaker]] = {}
+        self._groups: dict[AsyncQueueWaitGroup, Sequence[AsyncQueueTaker]] = {}
         self._takers: dict[bytes, AsyncQueueTaker] = {}
-        """Those of all audiences, by the prefix of their queue."""
+        """Those of all groups, by the prefix of their queue."""
 
-    def add(self, audience: AsyncQueueAudience, takers: Sequence[AsyncQueueTaker]) -> None:
+    def add(self, group: AsyncQueueWaitGroup, takers: Sequence[AsyncQueueTaker]) -> None:
         """Requires the mutex."""
-        self._audiences[audience] = takers
+        self._groups[group] = takers
         self._takers |= {taker.store.keys.prefix: taker for taker in takers}
 
-    def serves(self, audience: AsyncQueueAudience) -> bool:
-        """Return whether it reports to this audience. If that is waiting, it continues to do so, or wakes it."""
+    def serves(self, group: AsyncQueueWaitGroup) -> bool:
+        """Return whether it reports to this group. If that is waiting, it continues to do so, or wakes it."""
         with self._listeners.mutex:
-            return audience in self._audiences
+            return group in self._groups
 
     async def run(self) -> None:
         try:
@@ -118,23 +118,23 @@ class AsyncQueueListener:
             pass
         finally:
             with self._listeners.mutex:
-                audiences = self._audiences
+                groups = self._groups
                 self._keep({})
-            for audience in audiences:  # they start other listeners, and their next look gets any lasting error
-                audience.wake()
+            for group in groups:  # they start other listeners, and their next look gets any lasting error
+                group.wake()
 
     def _is_needed(self) -> bool:
-        """Drop the audiences that no longer wait. Once it returns false, no audience is added."""
+        """Drop the groups that no longer wait. Once it returns false, no group is added."""
         with self._listeners.mutex:
-            waiting = {audience: takers for audience, takers in self._audiences.items() if audience.is_waiting()}
-            if len(waiting) < len(self._audiences):
+            waiting = {group: takers for group, takers in self._groups.items() if group.is_waiting()}
+            if len(waiting) < len(self._groups):
                 self._keep(waiting)
             return bool(waiting)
 
-    def _keep(self, audiences: dict[AsyncQueueAudience, Sequence[AsyncQueueTaker]]) -> None:
-        self._audiences = audiences
-        self._takers = {taker.store.keys.prefix: taker for takers in audiences.values() for taker in takers}
-        if not audiences and self in self._listeners.running:
+    def _keep(self, groups: dict[AsyncQueueWaitGroup, Sequence[AsyncQueueTaker]]) -> None:
+        self._groups = groups
+        self._takers = {taker.store.keys.prefix: taker for takers in groups.values() for taker in takers}
+        if not groups and self in self._listeners.running:
             self._listeners.running.remove(self)
 
     async def _poll(self, after_s: float) -> None:

@@ -28,7 +28,7 @@ ENGINE_POLL_INTERVAL_S = 0.05
 log = logging.getLogger("shardkv.queues")
 
 
-class QueueAudience(Protocol):
+class QueueWaitGroup(Protocol):
     """Workers that wait for the same queues."""
 
     def is_waiting(self) -> bool:
@@ -49,13 +49,13 @@ class QueueListeners:
         self.may_be_wide = True
         """False once it is known that the user may read only single queues."""
 
-    def serve(self, audience: QueueAudience, takers: Sequence[QueueTaker]) -> list[QueueListener]:
-        """Have listeners report to these takers while the audience waits. Returns them."""
+    def serve(self, group: QueueWaitGroup, takers: Sequence[QueueTaker]) -> list[QueueListener]:
+        """Have listeners report to these takers while the group waits. Returns them."""
         with self.mutex:
             earlier = set(self.running)
             served = self._assign(takers)
             for listener, own in served.items():
-                listener.add(audience, own)
+                listener.add(group, own)
         for listener in served.keys() - earlier:
             spawn(listener.run, "shardkv-queue-watch")
         for listener, own in served.items():
@@ -83,19 +83,19 @@ class QueueListener:
         self.prefix = prefix
         self._listeners = listeners
         self._is_wide = is_wide
-        self._audiences: dict[QueueAudience, Sequence[QueueTaker]] = {}
+        self._groups: dict[QueueWaitGroup, Sequence[QueueTaker]] = {}
         self._takers: dict[bytes, QueueTaker] = {}
-        """Those of all audiences, by the prefix of their queue."""
+        """Those of all groups, by the prefix of their queue."""
 
-    def add(self, audience: QueueAudience, takers: Sequence[QueueTaker]) -> None:
+    def add(self, group: QueueWaitGroup, takers: Sequence[QueueTaker]) -> None:
         """Requires the mutex."""
-        self._audiences[audience] = takers
+        self._groups[group] = takers
         self._takers |= {taker.store.keys.prefix: taker for taker in takers}
 
-    def serves(self, audience: QueueAudience) -> bool:
-        """Return whether it reports to this audience. If that is waiting, it continues to do so, or wakes it."""
+    def serves(self, group: QueueWaitGroup) -> bool:
+        """Return whether it reports to this group. If that is waiting, it continues to do so, or wakes it."""
         with self._listeners.mutex:
-            return audience in self._audiences
+            return group in self._groups
 
     def run(self) -> None:
         try:
@@ -111,23 +111,23 @@ class QueueListener:
             pass
         finally:
             with self._listeners.mutex:
-                audiences = self._audiences
+                groups = self._groups
                 self._keep({})
-            for audience in audiences:  # they start other listeners, and their next look gets any lasting error
-                audience.wake()
+            for group in groups:  # they start other listeners, and their next look gets any lasting error
+                group.wake()
 
     def _is_needed(self) -> bool:
-        """Drop the audiences that no longer wait. Once it returns false, no audience is added."""
+        """Drop the groups that no longer wait. Once it returns false, no group is added."""
         with self._listeners.mutex:
-            waiting = {audience: takers for audience, takers in self._audiences.items() if audience.is_waiting()}
-            if len(waiting) < len(self._audiences):
+            waiting = {group: takers for group, takers in self._groups.items() if group.is_waiting()}
+            if len(waiting) < len(self._groups):
                 self._keep(waiting)
             return bool(waiting)
 
-    def _keep(self, audiences: dict[QueueAudience, Sequence[QueueTaker]]) -> None:
-        self._audiences = audiences
-        self._takers = {taker.store.keys.prefix: taker for takers in audiences.values() for taker in takers}
-        if not audiences and self in self._listeners.running:
+    def _keep(self, groups: dict[QueueWaitGroup, Sequence[QueueTaker]]) -> None:
+        self._groups = groups
+        self._takers = {taker.store.keys.prefix: taker for takers in groups.values() for taker in takers}
+        if not groups and self in self._listeners.running:
             self._listeners.running.remove(self)
 
     def _poll(self, after_s: float) -> None:
