@@ -21,8 +21,8 @@ from shardkv.cli.terminal import echo
 from shardkv.client.blocking.client import Client
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
+from shardkv.contrib.arrow.column_warnings import LossWarning
 from shardkv.contrib.arrow.dataset import Dataset, table_schema
-from shardkv.contrib.arrow.doubts import LossWarning
 from shardkv.contrib.arrow.exporting import Exactness, ExportPlan, ExportProgress, read_plan, require_empty
 from shardkv.contrib.arrow.inference import INFER
 from shardkv.contrib.arrow.reading import ROW_COLUMNS

@@ -1,18 +1,18 @@
 """Rows as Arrow columns, for Parquet, pandas, Polars, DuckDB and Dask. Needs the extra `arrow`.
 
-    dataset        `Dataset`: partitions with a schema
-    reading        from stored values to columns
-    field_names    finds the field of a column, as --key does
-    texts          the usual texts of numbers, booleans and times
-    doubts         warns of columns that have stayed empty, or have lost digits
-    schemas        the names of types
-    inference      the schema of a sample
-    sampled        the values that an inferred type accepts
-    streams        ends open streams before the program exits
-    table_columns  the schema of a table
-    table_files    writes the records of a table so that an import gives them back
-    exporting      writes a dataset as Parquet, and resumes that
-    writing        `write_arrow`, which is an import (shardkv/importing)
+    dataset          `Dataset`: partitions with a schema
+    reading          from stored values to columns
+    field_names      finds the field of a column, as --key does
+    texts            the usual texts of numbers, booleans and times
+    column_warnings  warns of columns that have stayed empty, or have lost digits
+    schemas          the names of types
+    inference        the schema of a sample
+    sampled          the values that an inferred type accepts
+    streams          ends open streams before the program exits
+    table_columns    the schema of a table
+    table_files      writes the records of a table so that an import gives them back
+    exporting        writes a dataset as Parquet, and resumes that
+    writing          `write_arrow`, which is an import (shardkv/importing)
 
 Invariant: a task is safe to repeat, and carries no secret. Each process finds its own in its environment.
 

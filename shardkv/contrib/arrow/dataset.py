@@ -15,7 +15,7 @@ lazy from dask import dataframe
 from shardkv.base.extras import require_extras
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
-from shardkv.contrib.arrow.doubts import warn, warn_of_columns
+from shardkv.contrib.arrow.column_warnings import warn, warn_of_columns
 from shardkv.contrib.arrow.exporting import Exactness, ExportProgress, ParquetExport, TaskMap
 from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
 from shardkv.contrib.arrow.inference import INFER, SAMPLE_ROWS, infer_schema, sample_of
@@ -124,7 +124,7 @@ class Dataset:
         reader = self._reader()
         for partition in self.partitions:
             yield from reader.batches(partition)
-        warn_of_columns(() if self._is_one_task else reader.doubts.empty, reader.doubts.rounded)
+        warn_of_columns(() if self._is_one_task else reader.column_warnings.empty, reader.column_warnings.rounded)
 
     def __arrow_c_schema__(self) -> object:
         return self.schema.__arrow_c_schema__()

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from shardkv.base.units import counted
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.partitions import KeyPartition, SharedSnapshot
-from shardkv.contrib.arrow.doubts import warn_of_columns
+from shardkv.contrib.arrow.column_warnings import warn_of_columns
 from shardkv.contrib.arrow.field_names import WholeSchema
 from shardkv.contrib.arrow.reading import PageConverter
 from shardkv.contrib.arrow.table_columns import TableRows
@@ -293,10 +293,10 @@ def _write_part(
     options = {"use_dictionary": False, "write_statistics": [KEY, EXPIRY]} if schema == EXACT else {}
     converter = PageConverter(*columns)
 
-    def doubts() -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def suspect_columns() -> tuple[tuple[str, ...], tuple[str, ...]]:
         if exactness.table:  # the table has named the columns, and EXACT_COLUMN has all digits
             return (), ()
-        return tuple(sorted(converter.doubts.empty)), tuple(sorted(converter.doubts.rounded))
+        return tuple(sorted(converter.column_warnings.empty)), tuple(sorted(converter.column_warnings.rounded))
 
     with folder.writing(name) as out:
         rows = write_batches(
@@ -304,12 +304,12 @@ def _write_part(
             out,
             schema.with_metadata({FORMAT_KEY: str(FORMAT)}),
             exactness.description,
-            lambda: {DOUBTS_KEY: msgspec.json.encode(doubts())} if any(doubts()) else {},
+            lambda: {DOUBTS_KEY: msgspec.json.encode(suspect_columns())} if any(suspect_columns()) else {},
             **options,
         )
         size = out.tell()
         _require_plan(folder, plan_id)  # a task that was given up must not change a finished export
-    return ExportedFile(name, rows, size, *doubts())
+    return ExportedFile(name, rows, size, *suspect_columns())
 
 
 def _finished(folder: Folder, name: str) -> ExportedFile | None:

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, scan_of
-from shardkv.contrib.arrow.doubts import LossWarning, warn
+from shardkv.contrib.arrow.column_warnings import LossWarning, warn
 from shardkv.contrib.arrow.reading import NEEDS_ESCAPE, ROW_COLUMNS, from_stored, refuse_msgpack
 from shardkv.contrib.arrow.sampled import EXACT_IN_FLOAT, NOT_FINITE, TIMES
 from shardkv.errors import InvalidArgument

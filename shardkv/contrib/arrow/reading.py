@@ -24,7 +24,7 @@ from pyarrow import types
 
 from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_origin_ms
-from shardkv.contrib.arrow.doubts import ColumnDoubts
+from shardkv.contrib.arrow.column_warnings import ColumnWarnings
 from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
 from shardkv.contrib.arrow.sampled import sampled_scalar
 from shardkv.contrib.arrow.table_columns import TableRows
@@ -89,7 +89,7 @@ class PageConverter:
         self._proving_decoders = self._complete_decoders
         """Those to try first. Their success proves that no null stands for a field with another spelling."""
         self._check_inferred = _inferred_check(schema, whole, nulls)
-        self.doubts = ColumnDoubts(self._fields)
+        self.column_warnings = ColumnWarnings(self._fields)
         self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
         self._lax_fields = [field for field in self._fields if types.is_nested(self._stored[field.name][0])]
         untyped, self._untyped_getters = _row_type({field.name: Any for field in self._lax_fields})
@@ -174,7 +174,7 @@ class PageConverter:
         for field in self._schema:
             if not field.nullable and batch[field.name].null_count:
                 raise ValueError(f"column {field.name!r}: it is missing or null")
-        self.doubts.check(batch, values, self._names.present)
+        self.column_warnings.check(batch, values, self._names.present)
         return batch
 
     def _check_names(self, batch: pa.RecordBatch, values: list[bytes]) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from shardkv.contrib.arrow.doubts import warn
+from shardkv.contrib.arrow.column_warnings import warn
 from shardkv.errors import InvalidArgument
 
 TYPES = {

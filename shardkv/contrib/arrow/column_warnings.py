@@ -1,4 +1,4 @@
-"""`ColumnDoubts`: notices columns that have no value in any row, and floats that have lost digits."""
+"""`ColumnWarnings`: notices columns that have no value in any row, and floats that have lost digits."""
 
 import inspect
 import warnings
@@ -41,7 +41,7 @@ def warn_of_columns(empty: Iterable[str], rounded: Iterable[str] = (), rows: str
         )
 
 
-class ColumnDoubts:
+class ColumnWarnings:
     def __init__(self, fields: list[pa.Field]) -> None:
         self._floats = [field.name for field in fields if field.type == pa.float64()]
         self._unfilled = [field.name for field in fields]
