@@ -3,7 +3,7 @@
     dataset          `Dataset`: partitions with a schema
     reading          from stored values to columns
     field_names      finds the field of a column, as --key does
-    texts            the usual texts of numbers, booleans and times
+    text_parsers     the usual texts of numbers, booleans and times
     column_warnings  warns of columns that have stayed empty, or have lost digits
     schemas          the names of types
     inference        the schema of a sample

@@ -28,7 +28,7 @@ from shardkv.contrib.arrow.column_warnings import ColumnWarnings
 from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
 from shardkv.contrib.arrow.sampled import sampled_scalar
 from shardkv.contrib.arrow.table_columns import TableRows
-from shardkv.contrib.arrow.texts import duration_ticks, in_json_notation, time_ticks
+from shardkv.contrib.arrow.text_parsers import duration_ticks, in_json_notation, time_ticks
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE
 from shardkv.importing.blocks import decode_columns
