@@ -2,7 +2,7 @@
 
     format       what is stored
     layer        the interface of Channels, for callers in any event loop
-    station      the thread that talks to the cluster, one for each layer and process
+    io_thread    the thread that talks to the cluster, one for each layer and process
     mailboxes    the messages that have reached this process, and the callers that wait for them
 
 Invariants: a message is received at most once. A `receive` that is cancelled loses none.

@@ -1,4 +1,4 @@
-"""`ShardKVChannelLayer`: checks the arguments of Channels' calls, and passes them to its station."""
+"""`ShardKVChannelLayer`: checks the arguments of Channels' calls, and passes them to its I/O thread."""
 
 import asyncio
 import os
@@ -15,13 +15,13 @@ from django.core.exceptions import ImproperlyConfigured
 from shardkv.base.forks import call_on_fork, notice_fork
 from shardkv.client.aio.client import AsyncClient
 from shardkv.contrib.channels.format import LayerKeys, decode_message, encode_message, process_of
-from shardkv.contrib.channels.station import ChannelStation
+from shardkv.contrib.channels.io_thread import ChannelIOThread
 from shardkv.errors import ClientClosed, ConfigError, InvalidArgument, ValueTooLarge
 
 CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "cluster_id", "client_name", "direct", "limits")
 OWN_OPTIONS = ("location", "prefix", "expiry", "group_expiry", "capacity", "channel_capacity")
 
-_inherited: list[ChannelStation] = []
+_inherited: list[ChannelIOThread] = []
 """Stations of the parent process. Finalizing their loops would disturb the selector that both processes share."""
 
 
@@ -99,7 +99,7 @@ class ShardKVChannelLayer(BaseChannelLayer):
             self._new_client()  # it does not connect
         except (InvalidArgument, ConfigError) as error:
             raise ImproperlyConfigured(f"The CONFIG of a shardkv channel layer is invalid: {error}") from error
-        self._started: tuple[ChannelStation, weakref.finalize[Any, Any]] | None = None
+        self._started: tuple[ChannelIOThread, weakref.finalize[Any, Any]] | None = None
         self._starting = threading.Lock()
         call_on_fork(self)
 
@@ -112,16 +112,16 @@ class ShardKVChannelLayer(BaseChannelLayer):
         self._starting = threading.Lock()
 
     @property
-    def _station(self) -> ChannelStation:
+    def _io_thread(self) -> ChannelIOThread:
         notice_fork()
         with self._starting:
             if self._started is None or self._started[0].is_closed:  # the latter if its thread has died
-                # The station must not refer to the layer: Channels drops its layers when the settings change.
+                # The I/O thread must not refer to the layer: Channels drops its layers when the settings change.
                 capacities = BaseChannelLayer(capacity=self.capacity, channel_capacity=self.channel_capacity)
-                station = ChannelStation(self._new_client(), self._keys, self.expiry, capacities.get_capacity)
-                stop = weakref.finalize(self, station.stop)
+                io_thread = ChannelIOThread(self._new_client(), self._keys, self.expiry, capacities.get_capacity)
+                stop = weakref.finalize(self, io_thread.stop)
                 stop.atexit = False
-                self._started = station, stop
+                self._started = io_thread, stop
             return self._started[0]
 
     async def close(self) -> None:
@@ -131,46 +131,46 @@ class ShardKVChannelLayer(BaseChannelLayer):
             started = self._started
             self._started = None
         if started is not None:
-            station, stop = started
+            io_thread, stop = started
             stop()
-            await asyncio.shield(asyncio.wrap_future(station.ended))
+            await asyncio.shield(asyncio.wrap_future(io_thread.ended))
 
     # Channels
 
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a channel that only this process can read. From now on, it gets its messages."""
-        station = self._station
-        channel = f"{prefix.removesuffix('.')}.{station.process}!{os.urandom(12).hex()}"
+        io_thread = self._io_thread
+        channel = f"{prefix.removesuffix('.')}.{io_thread.process}!{os.urandom(12).hex()}"
         self.require_valid_channel_name(channel)
-        if not station.is_listening:
-            await station.run(station.listen())
+        if not io_thread.is_listening:
+            await io_thread.run(io_thread.listen())
         return channel
 
     async def send(self, channel: str, message: dict[str, Any]) -> None:
         """Raises MessageTooLarge, and ChannelFull for a normal channel."""
         self.require_valid_channel_name(channel)
-        station = self._station
-        if not await _sent(station, station.send(channel, _encoded(message))):
+        io_thread = self._io_thread
+        if not await _sent(io_thread, io_thread.send(channel, _encoded(message))):
             raise ChannelFull(channel)
 
     async def receive(self, channel: str) -> Any:
         """Wait for the next message of a channel. Raises ValueError for a channel of another process."""
         self.require_valid_channel_name(channel)
-        station = self._station
+        io_thread = self._io_thread
         process = process_of(channel)
-        if process not in (None, station.process):
+        if process not in (None, io_thread.process):
             raise ValueError(
                 f"The channel {channel!r} belongs to another process or layer. Use one from new_channel()."
             )
-        while (data := station.mailboxes.take(channel)) is None:
-            if station.is_closed:
+        while (data := io_thread.mailboxes.take(channel)) is None:
+            if io_thread.is_closed:
                 raise ClientClosed("The channel layer was closed.")
             if process is None:
-                await station.run(station.fetch(channel))
-            elif station.is_listening:
-                await station.mailboxes.wait(channel, lambda: station.is_listening)
+                await io_thread.run(io_thread.fetch(channel))
+            elif io_thread.is_listening:
+                await io_thread.mailboxes.wait(channel, lambda: io_thread.is_listening)
             else:
-                await station.run(station.listen_or_pause())
+                await io_thread.run(io_thread.listen_or_pause())
         return decode_message(data)
 
     # Groups
@@ -179,25 +179,25 @@ class ShardKVChannelLayer(BaseChannelLayer):
         """Make a channel a member of a group, for `group_expiry` seconds from now."""
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
-        station = self._station
-        await station.run(station.add_member(group, channel, self.group_expiry))
+        io_thread = self._io_thread
+        await io_thread.run(io_thread.add_member(group, channel, self.group_expiry))
 
     async def group_discard(self, group: str, channel: str) -> None:
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
-        station = self._station
-        await station.run(station.remove_member(group, channel))
+        io_thread = self._io_thread
+        await io_thread.run(io_thread.remove_member(group, channel))
 
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
         """Send a message to each member of a group that is not full. Raises MessageTooLarge."""
         self.require_valid_group_name(group)
-        station = self._station
-        await _sent(station, station.send_to_group(group, _encoded(message)))
+        io_thread = self._io_thread
+        await _sent(io_thread, io_thread.send_to_group(group, _encoded(message)))
 
     async def flush(self) -> None:
         """Delete all groups and messages, except the messages for the channels of other processes."""
-        station = self._station
-        await station.run(station.flush())
+        io_thread = self._io_thread
+        await io_thread.run(io_thread.flush())
 
 
 def _check_positive(name: str, value: Any, kind: Any) -> None:
@@ -212,8 +212,8 @@ def _encoded(message: object) -> bytes:
     return encode_message(message)
 
 
-async def _sent[Result](station: ChannelStation, sending: Coroutine[Any, Any, Result]) -> Result:
+async def _sent[Result](io_thread: ChannelIOThread, sending: Coroutine[Any, Any, Result]) -> Result:
     try:
-        return await station.run(sending)
+        return await io_thread.run(sending)
     except ValueTooLarge as error:
         raise MessageTooLarge(str(error)) from error

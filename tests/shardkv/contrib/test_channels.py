@@ -129,7 +129,7 @@ async def test_a_cancelled_receive_loses_nothing(new_layer, is_normal):
 
 async def test_a_message_on_its_way_to_a_cancelled_receive_reaches_the_next(new_layer, monkeypatch):
     layer = new_layer()
-    pop = layer._station._db.pop
+    pop = layer._io_thread._db.pop
     popped = threading.Event()
     answered = threading.Event()
 
@@ -139,7 +139,7 @@ async def test_a_message_on_its_way_to_a_cancelled_receive_reaches_the_next(new_
         await asyncio.to_thread(answered.wait, 60)
         return data
 
-    monkeypatch.setattr(layer._station._db, "pop", slow_pop)
+    monkeypatch.setattr(layer._io_thread._db, "pop", slow_pop)
     await layer.send("work", {"n": 1})
     first = asyncio.ensure_future(layer.receive("work"))
     await asyncio.to_thread(popped.wait, 60)
@@ -225,7 +225,7 @@ def test_other_event_loops_and_a_forked_child_reach_a_channel(new_layer):
 async def test_closing_ends_the_receivers(new_layer):
     layer = new_layer()
     receiving = asyncio.ensure_future(layer.receive(await layer.new_channel()))
-    await async_until(lambda: layer._station.mailboxes._waiters)
+    await async_until(lambda: layer._io_thread.mailboxes._waiters)
     await layer.close()
     with pytest.raises(ClientClosed):
         await receiving
@@ -234,7 +234,7 @@ async def test_closing_ends_the_receivers(new_layer):
 def test_a_layer_that_is_dropped_ends_its_thread(url):
     layer = ShardKVChannelLayer(url, timeout=60)
     asyncio.run(layer.new_channel())
-    ended = layer._station.ended
+    ended = layer._io_thread.ended
     del layer
     until(ended.done)
 
@@ -279,10 +279,10 @@ async def test_a_receiver_waits_until_writes_resume(new_layer, monkeypatch):
 
 async def test_a_receiver_subscribes_again_after_an_overload(new_layer, monkeypatch):
     layer = new_layer()
-    channel = f"specific.{layer._station.process}!1"
+    channel = f"specific.{layer._io_thread.process}!1"
     failure = fail_once(monkeypatch, AsyncClient, "subscribe", Overloaded("Busy.", detail={"retry_after_ms": 1}))
     receiving = asyncio.create_task(layer.receive(channel))
-    await async_until(lambda: layer._station.is_listening or receiving.done())
+    await async_until(lambda: layer._io_thread.is_listening or receiving.done())
     await layer.send(channel, {"type": "job"})
     assert await receiving == {"type": "job"}
     assert failure
@@ -312,7 +312,7 @@ def test_the_layer_works_under_gevent(url):
 
 async def test_a_station_whose_thread_has_died_is_replaced(new_layer):
     layer = new_layer()
-    first = layer._station
+    first = layer._io_thread
     first._loop.call_soon_threadsafe(first._loop.stop)
     await asyncio.wrap_future(first.ended)
     await layer.send("after", {"type": "sent"})

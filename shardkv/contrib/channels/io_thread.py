@@ -1,8 +1,8 @@
-"""`ChannelStation`: the thread in which a channel layer talks to the cluster.
+"""`ChannelIOThread`: the thread in which a channel layer talks to the cluster.
 
 A layer is called from many event loops: `async_to_sync` creates one for each call in a view or a task. A client for
-each would connect and log in every time, and no subscription could outlive its loop. So the station has a loop of its
-own. Its coroutines run there, through `run`.
+each would connect and log in every time, and no subscription could outlive its loop. So the I/O thread has a loop of
+its own. Its coroutines run there, through `run`.
 """
 
 import asyncio
@@ -71,7 +71,7 @@ def _start_loop(serve: Callable[[asyncio.AbstractEventLoop], None]) -> asyncio.A
     return created.result()
 
 
-class ChannelStation:
+class ChannelIOThread:
     """The client, the subscription and the mailboxes of a layer in one process."""
 
     def __init__(
@@ -102,7 +102,7 @@ class ChannelStation:
     # In any thread
 
     async def run[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine in the station's loop. Its context is empty, or it would count as part of a transaction."""
+        """Run a coroutine in the I/O thread. Its context is empty, or it would count as part of a transaction."""
         return await asyncio.wrap_future(contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop))
 
     def stop(self) -> None:
