@@ -26,7 +26,7 @@
     renewal.py       `host secret` and `renew-certificates`
     uninstall.py     `host uninstall`
     last_copies.py   whether that may delete the data
-    giving_back.py   how it undoes an adoption
+    adoption_rollback.py   how it undoes an adoption
     rebuild_plan.py  decides whether the metadata may be rebuilt; no I/O
     rebuild_link.py  the calls between machines during that
     rebuild.py       the steps of `host rebuild-metadata`

@@ -1,6 +1,6 @@
 """`host up --adopt`: takes a running cluster of `cluster up` to systemd, etcd and the nodes of all founders.
 
-The record of the machine has the stage. Each step can be repeated. giving_back.py undoes the first ones.
+The record of the machine has the stage. Each step can be repeated. adoption_rollback.py undoes the first ones.
 
     prepared   etcd runs. The new metadata processes and nodes wait for a cluster to appear in it. The old cluster is
                untouched, and stays so until all founders are set up.

@@ -17,9 +17,9 @@ from shardkv.base.git_ignore import holds_only
 from shardkv.errors import InvalidArgument
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import delete_node
+from shardkv.host.adoption_rollback import roll_back_adoption
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.disks import is_mounted
-from shardkv.host.giving_back import give_back
 from shardkv.host.last_copies import clusters_of_nodes, why_needed
 from shardkv.host.layout import HostRecord, OldCluster
 from shardkv.host.machine import Machine, installation_lock
@@ -55,7 +55,7 @@ def uninstall(machine: Machine, *, delete_last_copy: bool) -> Uninstalled:
             return Uninstalled(changes=machine.changes, services=removed)
         next_steps = []
         if host.old is not None and host.is_adopting:
-            obstacle = give_back(machine, host, host.old)
+            obstacle = roll_back_adoption(machine, host, host.old)
             if not obstacle:
                 next_steps.append(_how_to_continue(host.old))
             elif not delete_last_copy:

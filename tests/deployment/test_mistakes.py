@@ -16,7 +16,17 @@ from msgspec.structs import replace
 from shardkv.admin import Admin, Behind, Keyspace, Node, Process, ReplicaStatus, Shard, Status
 from shardkv.cli.admin.host import check
 from shardkv.errors import AuthError, InvalidArgument, LaunchError, UnavailableError
-from shardkv.host import checks, file_checks, files, giving_back, last_copies, layout, link_checks, uninstall, upkeep
+from shardkv.host import (
+    adoption_rollback,
+    checks,
+    file_checks,
+    files,
+    last_copies,
+    layout,
+    link_checks,
+    uninstall,
+    upkeep,
+)
 from shardkv.host.credentials import credentials_for
 from shardkv.host.findings import HostFinding, obstacles
 from shardkv.host.join_file import new_join_file
@@ -348,7 +358,7 @@ def test_an_adoption_goes_back_while_its_metadata_is_the_only_one(
     if store == "emptied":
         sqlite_store.empty_retired(meta)
     Machine(print, dry_run=False).record(adopting(paths.directory, stage))
-    monkeypatch.setattr(giving_back, "_cancel_copy", AsyncMock(side_effect=[etcd_is_empty]))
+    monkeypatch.setattr(adoption_rollback, "_cancel_copy", AsyncMock(side_effect=[etcd_is_empty]))
     if returns:
         assert "cluster up --existing" in uninstall.uninstall(machine, delete_last_copy=False).next_steps[0]
         assert asyncio.run(stored_keys(meta)) == ["cluster"]

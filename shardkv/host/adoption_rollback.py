@@ -29,7 +29,7 @@ from shardkv.wire.messages import MetaPut
 _MOVED = "The metadata has already moved to etcd."
 
 
-def give_back(machine: Machine, host: HostRecord, old: OldCluster) -> str:
+def roll_back_adoption(machine: Machine, host: HostRecord, old: OldCluster) -> str:
     """Undo the adoption, as far as the stage `prepared`. Return why that is impossible, or an empty string."""
     if old.stage == "prepared":
         return ""
