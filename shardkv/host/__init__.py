@@ -17,7 +17,7 @@
     machine.py       changes to files, users and services
     services.py      installs, starts and removes its units
     up.py            the steps in their order, and `host check`
-    upkeep.py        `host restart`, `upgrade` and `remove`
+    maintenance.py        `host restart`, `upgrade` and `remove`
     other_accounts   whom a restart into this release would shut out
     optional/        `host service`: backups, `follow`, a standby and monitoring
     single_machine.py  `host restart` and `upgrade` for those services and a cluster of `cluster up`

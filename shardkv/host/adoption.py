@@ -38,10 +38,10 @@ from shardkv.host import services
 from shardkv.host.checks import listens
 from shardkv.host.layout import ETC, ETCD_PORT, NODE_PORT, HostRecord, OldCluster, Stage
 from shardkv.host.machine import Machine
+from shardkv.host.maintenance import admin_of, finish_jobs
 from shardkv.host.old_cluster import as_user
 from shardkv.host.optional.checks import on_old_access
 from shardkv.host.roles import nodes_at
-from shardkv.host.upkeep import admin_of, finish_jobs
 from shardkv.launcher import handover
 from shardkv.launcher.plan import META, WEB
 from shardkv.launcher.processes import find_running

@@ -15,8 +15,8 @@ from shardkv.errors import ShardKVError
 from shardkv.host.checks import listens
 from shardkv.host.disks import is_mounted
 from shardkv.host.layout import META_PORT, HostRecord
+from shardkv.host.maintenance import admin_of
 from shardkv.host.roles import nodes_at
-from shardkv.host.upkeep import admin_of
 from shardkv.transport.address import parse_address
 
 

@@ -26,10 +26,10 @@ from shardkv.host.checks import bind_address, etcd_version, listens
 from shardkv.host.disks import is_mounted
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, unit_of, with_port
 from shardkv.host.machine import Machine, is_owner, unit_property
+from shardkv.host.maintenance import admin_of
 from shardkv.host.members import Members, founder_addresses
 from shardkv.host.rebuild_link import REBUILD_PORT, RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_needed, check_rebuild, founders_among
-from shardkv.host.upkeep import admin_of
 from shardkv.servers.config import load_config
 
 STOPPED_FILE = f"{ETC}/rebuilding"

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from shardkv.admin import Comparison, Node
 from shardkv.control.status.old_access_uses import OldAccessReport, combined, uses_text
 from shardkv.errors import InvalidArgument, LaunchError, MetadataUnavailable, UnsupportedFormat
-from shardkv.host import adoption, files, upkeep
+from shardkv.host import adoption, files, maintenance
 from shardkv.host.layout import HostRecord
 from shardkv.metadata import sqlite_store
 from shardkv.servers.web.login import WebLogin
@@ -159,11 +159,11 @@ def test_no_command_opens_the_old_access_after_an_interrupted_closing(monkeypatc
     monkeypatch.setattr(adoption, "services", Mock(**{"stop.side_effect": InterruptedError}))
     with pytest.raises(InterruptedError):
         adoption.close_old_access(machine, HOST)
-    monkeypatch.setattr(upkeep, "read_host", lambda: machine.record.call_args.args[0])
-    monkeypatch.setattr(upkeep.os, "geteuid", lambda: 0)
+    monkeypatch.setattr(maintenance, "read_host", lambda: machine.record.call_args.args[0])
+    monkeypatch.setattr(maintenance.os, "geteuid", lambda: 0)
     with pytest.raises(InvalidArgument, match="close-old-access"):
-        upkeep.own_record()
-    assert upkeep.own_record(may_be_closing=True).ports == HOST.ports
+        maintenance.own_record()
+    assert maintenance.own_record(may_be_closing=True).ports == HOST.ports
 
 
 @pytest.mark.parametrize("nodes_each", [1, 2])

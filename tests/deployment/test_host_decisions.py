@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from shardkv.control.status.status import Node
 from shardkv.errors import InvalidArgument, OutcomeUnknown, UnavailableError
-from shardkv.host import checks, files, helm_hooks, layout, upkeep
+from shardkv.host import checks, files, helm_hooks, layout, maintenance
 from shardkv.host.credentials import credentials_for
 from shardkv.host.join_file import new_join_file, parse_peers, read_join_file
 from shardkv.host.layout import HostRecord, parse_host
@@ -67,11 +67,11 @@ def test_only_the_processes_of_the_machine_belong_to_it(monkeypatch, tmp_path):
 def test_the_removal_of_another_machine_can_be_repeated(monkeypatch):
     admin, machine = Mock(), Mock()
     admin.status.return_value = Mock(nodes=[Node("node-4", "removed", "removed", address="d:7402")], processes=[])
-    monkeypatch.setattr(upkeep, "admin_of", lambda _: contextlib.nullcontext(admin))
-    upkeep.remove(machine, new("a"), "d")
+    monkeypatch.setattr(maintenance, "admin_of", lambda _: contextlib.nullcontext(admin))
+    maintenance.remove(machine, new("a"), "d")
     assert not machine.mock_calls and not admin.remove_host.called
     with pytest.raises(InvalidArgument, match="has no machine dd"):
-        upkeep.remove(machine, new("a"), "dd")
+        maintenance.remove(machine, new("a"), "dd")
 
 
 def test_another_cluster_may_have_the_former_address_of_a_peer():

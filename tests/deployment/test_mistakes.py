@@ -24,8 +24,8 @@ from shardkv.host import (
     last_copies,
     layout,
     link_checks,
+    maintenance,
     uninstall,
-    upkeep,
 )
 from shardkv.host.credentials import credentials_for
 from shardkv.host.findings import HostFinding, obstacles
@@ -110,12 +110,12 @@ def test_only_the_check_of_the_data_cannot_be_skipped():
 
 
 def test_a_typo_stops_a_restart_but_a_wrong_clock_does_not(machine, monkeypatch):
-    monkeypatch.setattr(upkeep, "machine_findings", lambda host, survey: [HostFinding("clocks", "Wrong.")])
-    upkeep.check_restart(machine, HOST, ())
+    monkeypatch.setattr(maintenance, "machine_findings", lambda host, survey: [HostFinding("clocks", "Wrong.")])
+    maintenance.check_restart(machine, HOST, ())
     write(layout.CONFIG_FILE, '[node]\nmemroy_bytes = "1G"')
     with pytest.raises(InvalidArgument, match="memroy_bytes"):
-        upkeep.check_restart(machine, HOST, ["room"])
-    upkeep.check_restart(machine, HOST, ["config"])
+        maintenance.check_restart(machine, HOST, ["room"])
+    maintenance.check_restart(machine, HOST, ["config"])
     assert not machine.changes
 
 
@@ -125,20 +125,20 @@ def test_the_command_prints_the_findings(monkeypatch):
 
 
 def test_an_upgrade_leaves_unknown_keys_to_the_new_release(machine, monkeypatch, capsys):
-    monkeypatch.setattr(upkeep, "machine_findings", lambda host, survey: [])
+    monkeypatch.setattr(maintenance, "machine_findings", lambda host, survey: [])
     write(layout.CONFIG_FILE, "[node]\nnewer_key = 1")
-    upkeep.check_restart(machine, HOST, (), installs=True)
+    maintenance.check_restart(machine, HOST, (), installs=True)
     assert "newer_key" in capsys.readouterr().out
     with pytest.raises(InvalidArgument, match="Nothing was restarted"):
-        upkeep.check_restart(machine, HOST, ())
+        maintenance.check_restart(machine, HOST, ())
 
 
 def test_a_restart_starts_its_own_stopped_node_before_it_waits(machine, monkeypatch):
     admin = Mock(**{"wait_safe.side_effect": InterruptedError})
-    monkeypatch.setattr(upkeep, "admin_of", lambda host: contextlib.nullcontext(admin))
-    monkeypatch.setattr(upkeep.services, "is_active", lambda service: service != "node")
+    monkeypatch.setattr(maintenance, "admin_of", lambda host: contextlib.nullcontext(admin))
+    monkeypatch.setattr(maintenance.services, "is_active", lambda service: service != "node")
     with pytest.raises(InterruptedError):
-        upkeep.wait_until_spare(machine, HOST, 1)
+        maintenance.wait_until_spare(machine, HOST, 1)
     assert machine.changes == ["systemctl start shardkv-node.service"]
 
 

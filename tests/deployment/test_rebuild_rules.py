@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
-from shardkv.host import files, layout, rebuild, up, upkeep
+from shardkv.host import files, layout, maintenance, rebuild, up
 from shardkv.host.credentials import credentials_for
 from shardkv.host.files import configuration
 from shardkv.host.join_file import new_join_file
@@ -114,7 +114,7 @@ def rebuild_until(tmp_path, monkeypatch):
     for name in ("bind_address", "etcd_version", "unit_property"):
         monkeypatch.setattr(rebuild, name, lambda *arguments: "")
     monkeypatch.setattr(files, "etcd_variables", lambda *arguments: "")
-    monkeypatch.setattr(upkeep, "read_host", lambda: host)
+    monkeypatch.setattr(maintenance, "read_host", lambda: host)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
 
     def run(interrupted):
@@ -140,7 +140,7 @@ def test_no_command_starts_the_services_on_an_empty_etcd(rebuild_until, monkeypa
     monkeypatch.setattr(up, "_Setup", MagicMock())
     for step in interruptions:
         rebuild_until(step)
-    for command in (lambda: up.host_up(MagicMock(), print), upkeep.own_record):
+    for command in (lambda: up.host_up(MagicMock(), print), maintenance.own_record):
         if is_empty:
             with pytest.raises(InvalidArgument, match="shardkv host rebuild-metadata"):
                 command()
@@ -162,5 +162,5 @@ def test_a_machine_waits_for_the_leader_only_while_that_answers(rebuild_until, m
     monkeypatch.setattr(rebuild.MetadataRebuild, "_meet", lambda self: [])
     monkeypatch.setattr(rebuild.MetadataRebuild, "_ask", ask)
     with pytest.raises(DeadlineExceeded, match=r"leader.*200 s.*--lost leader"):
-        rebuild.MetadataRebuild(FilesOnly(print, dry_run=False), upkeep.read_host(), [], 200).run()
+        rebuild.MetadataRebuild(FilesOnly(print, dry_run=False), maintenance.read_host(), [], 200).run()
     assert clock.now == 100 * answers + 300

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import __version__
 from shardkv.errors import LaunchError
-from shardkv.host.upkeep import _check_releases
+from shardkv.host.maintenance import _check_releases
 
 HOST = SimpleNamespace(places=[SimpleNamespace(name="node-1")], router_services={"router": "router-1"}, member=False)
 

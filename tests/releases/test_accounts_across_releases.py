@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from shardkv.cli.admin import host as commands
-from shardkv.host import other_accounts, single_machine, upkeep
+from shardkv.host import maintenance, other_accounts, single_machine
 from tests.deployment.host_records import adopting
 from tests.releases.launched_cluster import old_cluster
 from tests.worlds.accounts import OTHER, connect_as_other, exchange, http_get_as_other, shardkv_as_other
@@ -62,8 +62,8 @@ def test_host_restart_asks_before_it_stops_anything(tmp_path, monkeypatch, is_ad
         routers = [cluster.record_of(f"router-{number}")["pid"] for number in (1, 2)]
         monkeypatch.setattr(other_accounts, "_pids_of", lambda _: routers * is_adopted)
         monkeypatch.setattr(single_machine, "served_directories", lambda: [] if is_adopted else [str(data)])
-        monkeypatch.setattr(upkeep, "own_record", lambda: host)
-        for module in (single_machine, upkeep):
+        monkeypatch.setattr(maintenance, "own_record", lambda: host)
+        for module in (single_machine, maintenance):
             monkeypatch.setattr(module, "check_restart", Mock())
             monkeypatch.setattr(module, "restart", restart)
         with connect_as_other(cluster.port) as program:

@@ -26,7 +26,7 @@ from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host
 from shardkv.limits import SHARDS_MAX
 from shardkv.servers.server_command import combined
 lazy from shardkv.base.extras import require_extras
-lazy from shardkv.host import adoption, credentials, other_accounts, single_machine, upkeep
+lazy from shardkv.host import adoption, credentials, maintenance, other_accounts, single_machine
 lazy from shardkv.host import uninstall as uninstalling
 lazy from shardkv.host.capacity import Capacity
 lazy from shardkv.host.disks import mount_point, parse_directory
@@ -389,10 +389,10 @@ def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) ->
             show({"address": "", "changes": machine.changes}, text)
             _check_services(machine.failures)
             return
-        own = upkeep.own_record()
-        upkeep.check_restart(machine, own, skipped)
+        own = maintenance.own_record()
+        maintenance.check_restart(machine, own, skipped)
         _confirm_restart(other_accounts.shut_out_of_host(own), yes=yes)
-        upkeep.restart(machine, own, timeout, force=force)
+        maintenance.restart(machine, own, timeout, force=force)
     show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
     _check_services(machine.failures)
 
@@ -443,11 +443,11 @@ def upgrade(source: str, force: bool, yes: bool, timeout: float, skipped: tuple[
     with system_errors():
         machine = _machine()
         if not _single_machine(overrides=force or bool(skipped)):
-            own = upkeep.own_record()
-            upkeep.check_restart(machine, own, skipped, installs=True)
+            own = maintenance.own_record()
+            maintenance.check_restart(machine, own, skipped, installs=True)
             if not force:
-                upkeep.wait_until_spare(machine, own, timeout)
-        upkeep.install_release(machine, source)
+                maintenance.wait_until_spare(machine, own, timeout)
+        maintenance.install_release(machine, source)
         os.execv(sys.executable, command)
 
 
@@ -468,9 +468,9 @@ def remove(address: str | None, dry_run: bool) -> None:
       shardkv host remove 10.0.0.4
     """
     with system_errors():
-        machine, own = _machine(dry_run=dry_run), upkeep.own_record()
+        machine, own = _machine(dry_run=dry_run), maintenance.own_record()
         address = own.address if address is None else parse_host(address)
-        upkeep.remove(machine, own, address)
+        maintenance.remove(machine, own, address)
     text = "Nothing was changed." if dry_run else f"{address} is removed. The directories of its nodes can be deleted."
     show({"address": address, "changes": machine.changes}, text)
 
@@ -521,7 +521,7 @@ def close_old_access(dry_run: bool) -> None:
       shardkv host close-old-access
     """
     with system_errors():
-        machine, own = _machine(dry_run=dry_run), upkeep.own_record(may_be_closing=True)
+        machine, own = _machine(dry_run=dry_run), maintenance.own_record(may_be_closing=True)
         uses = adoption.report_old_access(machine, own).uses
         adoption.close_old_access(machine, own)
     text = f"The old access is closed. No service uses {own.old.directory}." if own.old else "There is no old access."

@@ -11,8 +11,8 @@ from shardkv.cli.options import SecondsType, json_option, show
 from shardkv.cli.terminal import echo
 lazy from shardkv.host.layout import parse_host
 lazy from shardkv.host.machine import Machine, installation_lock, system_errors
+lazy from shardkv.host.maintenance import own_record
 lazy from shardkv.host.rebuild import MetadataRebuild
-lazy from shardkv.host.upkeep import own_record
 
 
 @click.command("rebuild-metadata", short_help="Rebuild the metadata after most members of etcd have lost it.")

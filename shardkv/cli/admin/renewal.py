@@ -16,8 +16,8 @@ lazy from shardkv.client.core.arguments import DATA_DIR
 lazy from shardkv.host import renewal
 lazy from shardkv.host.layout import HostRecord
 lazy from shardkv.host.machine import Machine, system_errors
+lazy from shardkv.host.maintenance import own_record
 lazy from shardkv.host.renewal import add_secret, drop_old_secret, new_secret
-lazy from shardkv.host.upkeep import own_record
 lazy from shardkv.launcher import secure
 
 _join_option = click.option("--join", required=True, type=expand_home, metavar="FILE", help="The cluster's join file.")

@@ -79,7 +79,7 @@ def test_only_creating_certificates_needs_the_extra_tls():
     program = """
 import sys
 sys.modules["cryptography"] = None
-from shardkv.host import single_machine, uninstall, upkeep
+from shardkv.host import single_machine, uninstall, maintenance
 from shardkv.host.optional import changes, checks
 print("loaded")
 from shardkv.transport.security.certificates import create_authority
