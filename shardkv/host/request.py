@@ -17,7 +17,7 @@ from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
 from shardkv.host.join_file import JoinFile, new_join_file, read_join_file
 from shardkv.host.layout import ETC, HOST_FILE, HostRecord, read_host
 from shardkv.host.old_cluster import Heritage, read_heritage
-from shardkv.host.overlaps import ADOPT_INSTEAD
+from shardkv.host.path_conflicts import ADOPT_INSTEAD
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

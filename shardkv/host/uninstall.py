@@ -25,7 +25,7 @@ from shardkv.host.layout import HostRecord, OldCluster
 from shardkv.host.machine import Machine, installation_lock
 from shardkv.host.optional import changes
 from shardkv.host.optional.record import read_services
-from shardkv.host.overlaps import needed_by
+from shardkv.host.path_conflicts import needed_by
 
 SETTLE_S = 30.0
 """How long the others may take to confirm their copies once this machine has stopped."""

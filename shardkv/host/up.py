@@ -31,7 +31,7 @@ from shardkv.host.machine import Machine, installation_lock, record_text, system
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
 from shardkv.host.optional import changes
 from shardkv.host.optional.checks import on_old_access
-from shardkv.host.overlaps import forgotten_adoption, overlap_findings
+from shardkv.host.path_conflicts import forgotten_adoption, path_conflict_findings
 from shardkv.host.request import HostUpRequest, own_credentials, provided_certificates, starting_point
 from shardkv.host.roles import REBUILD_HINT, Role, choose_role, moved_role, nodes_at, processes_at
 from shardkv.wire.hello import TlsError
@@ -153,7 +153,7 @@ class _Setup:
         return [
             *machine_findings(host, self._survey),
             *(HostFinding(DATA_CHECK, text) for text in disk_problems(host, with_data)),
-            *overlap_findings(host),
+            *path_conflict_findings(host),
             *(forgotten_adoption(host) if self._request.peers else ()),
             *file_findings(host, self._private, self._coming_bytes(host)),
         ]

@@ -32,7 +32,7 @@ from shardkv.host.findings import HostFinding, obstacles
 from shardkv.host.join_file import new_join_file
 from shardkv.host.machine import Machine, installation_lock
 from shardkv.host.members import FounderSurvey, Members
-from shardkv.host.overlaps import forgotten_adoption, overlap_findings
+from shardkv.host.path_conflicts import forgotten_adoption, path_conflict_findings
 from shardkv.host.request import starting_point
 from shardkv.launcher import handover
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, is_adopted, write_state
@@ -206,15 +206,15 @@ async def test_another_machine_connects_back(monkeypatch):
     [("old", True, False), ("old", False, True), ("", True, True), ("etcd/old", True, True), ("../old", False, False)],
 )
 def test_an_adoption_takes_no_directory_of_the_old_cluster(machine, monkeypatch, place, is_of_service, is_refused):
-    monkeypatch.setattr("shardkv.host.overlaps.is_owner", lambda user, path: is_of_service)
-    assert [each.check for each in overlap_findings(adopting(Path(layout.DATA, place)))] == ["data"] * is_refused
+    monkeypatch.setattr("shardkv.host.path_conflicts.is_owner", lambda user, path: is_of_service)
+    assert [each.check for each in path_conflict_findings(adopting(Path(layout.DATA, place)))] == ["data"] * is_refused
 
 
 def test_a_cluster_is_noticed_without_adopt(machine):
     os.unlink(layout.HOST_FILE)
-    assert not [*overlap_findings(HOST)]
+    assert not [*path_conflict_findings(HOST)]
     write(f"{layout.DATA}/meta/meta.sqlite3")
-    assert [*overlap_findings(HOST)]
+    assert [*path_conflict_findings(HOST)]
 
 
 def test_a_forgotten_adoption_is_named_with_the_way_back(machine, monkeypatch):
@@ -222,7 +222,7 @@ def test_a_forgotten_adoption_is_named_with_the_way_back(machine, monkeypatch):
         starting_point(Mock(adopts="/srv/shardkv-data"))
     os.unlink(layout.HOST_FILE)
     assert not [*forgotten_adoption(HOST)]
-    monkeypatch.setattr("shardkv.host.overlaps.listens", lambda address, port: port == HOST.port)
+    monkeypatch.setattr("shardkv.host.path_conflicts.listens", lambda address, port: port == HOST.port)
     assert not [*forgotten_adoption(replace(HOST, origin="adopted"))]
     (finding,) = forgotten_adoption(HOST)
     assert "--adopt" in finding.text and not finding.stops

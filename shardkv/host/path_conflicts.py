@@ -39,7 +39,7 @@ def needed_by(old: OldCluster) -> list[Path]:
     return [(paths.directory / name).resolve() for name in names]
 
 
-def overlap_findings(host: HostRecord) -> Iterator[HostFinding]:
+def path_conflict_findings(host: HostRecord) -> Iterator[HostFinding]:
     """Find what `host up` would overwrite, share, or give to another user."""
     nodes = [Path(place.directory) for place in host.places if place.name]
     parents = {path.resolve() for path in (Path(layout.DATA), *(node.parent for node in nodes))}
