@@ -43,7 +43,7 @@ KEPT_KEYS = ("engine.", "node.", "router.", "limits.", "logs.", "tls.name", "met
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class Heritage:
+class AdoptedSettings:
     """What passes from a cluster of `cluster up` to its first machine, and through the join file to the others."""
 
     old: OldCluster
@@ -66,7 +66,7 @@ class Heritage:
         )
 
 
-def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
+def read_adopted_settings(directory: str, peers: Sequence[str]) -> AdoptedSettings:
     """Inspect the cluster, and change nothing. Raises ShardKVError, OSError."""
     if os.geteuid() != 0:
         raise InvalidArgument("Only root can adopt a cluster.", hint="Run the command with sudo.")
@@ -129,7 +129,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
         copy_bytes=_copy_bytes(status),
         launcher_unit=launcher_unit(paths),
     )
-    return Heritage(
+    return AdoptedSettings(
         old=old,
         zone=max(node.zone for node in status.nodes),
         web_port=launched.web_port or 0,

@@ -16,7 +16,7 @@ from shardkv.host.checks import move_command
 from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
 from shardkv.host.join_file import JoinFile, new_join_file, read_join_file
 from shardkv.host.layout import ETC, HOST_FILE, HostRecord, read_host
-from shardkv.host.old_cluster import Heritage, read_heritage
+from shardkv.host.old_cluster import AdoptedSettings, read_adopted_settings
 from shardkv.host.path_conflicts import ADOPT_INSTEAD
 
 
@@ -54,12 +54,12 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
     """Return the record of this machine, or a first draft of it, and the join file."""
     host = read_host()
     path, join = request.join_file, None
-    heritage = _heritage(request, host)
+    adopted = _adopted_settings(request, host)
     if path is not None and (path.exists() or not request.peers):
         join = read_join_file(path)
-    elif heritage is not None and host is None:
+    elif adopted is not None and host is None:
         peers = sorted(request.peers, key=lambda peer: peer != request.address)  # its router keeps the name router-1
-        join = heritage.put_into(new_join_file(peers, origin="adopted"))
+        join = adopted.put_into(new_join_file(peers, origin="adopted"))
     elif request.peers and host is None:
         join = new_join_file(request.peers, request.shards, "machines" if request.capacity else "")
         if turned_on := [name for name, is_on in request.switches.items() if is_on]:
@@ -85,8 +85,8 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
             settings=join.settings,
         )
     _check_same(host, join, request)
-    if heritage is not None:
-        host = _as_heir(host, join, heritage)
+    if adopted is not None:
+        host = _with_adopted_settings(host, join, adopted)
     if host.old is not None:
         _check_old(host, host.old, request)
         if host.is_adopting and request.switches:
@@ -97,12 +97,12 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
     return host, join
 
 
-def _heritage(request: HostUpRequest, host: HostRecord | None) -> Heritage | None:
+def _adopted_settings(request: HostUpRequest, host: HostRecord | None) -> AdoptedSettings | None:
     """Inspect the cluster to adopt, unless the adoption has already changed it."""
     if host is None:
         if request.adopts and not request.peers:
             raise InvalidArgument("--adopt needs the machines of the new cluster.", hint="Pass them with --peers.")
-        return read_heritage(request.adopts, request.peers) if request.adopts else None
+        return read_adopted_settings(request.adopts, request.peers) if request.adopts else None
     if request.adopts not in (None, host.old and host.old.directory):
         separate = f"Its cluster is a separate one. If that has no data yet, {ADOPT_INSTEAD}"
         raise InvalidArgument(
@@ -111,16 +111,16 @@ def _heritage(request: HostUpRequest, host: HostRecord | None) -> Heritage | Non
         )
     if host.old is None or host.old.stage != "prepared":
         return None
-    return read_heritage(host.old.directory, [*host.founders])
+    return read_adopted_settings(host.old.directory, [*host.founders])
 
 
-def _as_heir(host: HostRecord, join: JoinFile | None, heritage: Heritage) -> HostRecord:
+def _with_adopted_settings(host: HostRecord, join: JoinFile | None, adopted: AdoptedSettings) -> HostRecord:
     """Return the record of the adopting machine. Raises InvalidArgument if the others have got other settings."""
-    old = msgspec.structs.replace(heritage.old, **(host.old.switches if host.old else {}))
+    old = msgspec.structs.replace(adopted.old, **(host.old.switches if host.old else {}))
     given = own_credentials(join, [host.address])
-    ca = heritage.ca.certificate if heritage.ca else heritage.certificates.get("ca.pem", given["ca.pem"])
+    ca = adopted.ca.certificate if adopted.ca else adopted.certificates.get("ca.pem", given["ca.pem"])
     promised = (host.origin, host.port, host.settings, given["secret"].strip(), given["ca.pem"])
-    if promised != ("adopted", old.access.port, heritage.settings, heritage.secret, ca):
+    if promised != ("adopted", old.access.port, adopted.settings, adopted.secret, ca):
         raise InvalidArgument(
             f"The join file does not have the port, configuration, secret, CA or anonymous user of {old.directory}.",
             hint="If these have changed, undo that. Or run `shardkv host uninstall` on each machine, "
@@ -131,8 +131,8 @@ def _as_heir(host: HostRecord, join: JoinFile | None, heritage: Heritage) -> Hos
             f"The new machines need the name {clashes[0]}.", hint="Restore a backup into them instead."
         )
     routers = min(max(host.routers, old.routers), layout.ROUTERS_MAX)
-    zone = host.zone or heritage.zone
-    return msgspec.structs.replace(host, old=old, routers=routers, zone=zone, web_port=heritage.web_port)
+    zone = host.zone or adopted.zone
+    return msgspec.structs.replace(host, old=old, routers=routers, zone=zone, web_port=adopted.web_port)
 
 
 def _check_old(host: HostRecord, old: layout.OldCluster, request: HostUpRequest) -> None:

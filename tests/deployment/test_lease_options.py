@@ -10,7 +10,7 @@ from shardkv.admin import Settings
 from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.host import adoption, files, helm_hooks, layout, up
 from shardkv.host.machine import Machine, record_text
-from shardkv.host.old_cluster import Heritage
+from shardkv.host.old_cluster import AdoptedSettings
 from shardkv.host.request import HostUpRequest, starting_point
 from shardkv.servers.config import load_config
 from tests.deployment.host_records import adopting
@@ -56,8 +56,8 @@ def test_a_later_choice_needs_a_running_cluster(request_for, name):
 @pytest.mark.parametrize("is_on", [True, False])
 def test_an_adoption_remembers_the_choice_until_its_end(request_for, tmp_path, monkeypatch, name, is_on):
     old = replace(adopting(tmp_path).old, nodes=[])
-    heritage = Heritage(old=old, zone="", web_port=0, settings={}, secret="0" * 64, ca=None, certificates={})
-    monkeypatch.setattr("shardkv.host.request.read_heritage", lambda directory, peers: heritage)
+    adopted = AdoptedSettings(old=old, zone="", web_port=0, settings={}, secret="0" * 64, ca=None, certificates={})
+    monkeypatch.setattr("shardkv.host.request.read_adopted_settings", lambda directory, peers: adopted)
     first = request_for(address="a", peers=[*"abc"], adopts=old.directory, timeout_s=1, **{name: is_on})
     host, join = starting_point(first)
     up._Setup._set_switch(MagicMock(_has_metadata=lambda: False), host, name, is_on=is_on)
