@@ -12,7 +12,7 @@ from shardkv.client.core.scan import (
     plan_follow,
 )
 from shardkv.layers.aio import AsyncRawClient
-from shardkv.layers.opening import opening
+from shardkv.layers.awaitable_context import awaitable_context
 from shardkv.layers.views import LayerView, copy_with
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S
 from shardkv.topology.scatter import parse_routes_reply
@@ -82,7 +82,7 @@ class AsyncClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](Async
         """
         return AsyncTopic(self._raw, name, codec=codec, value_bytes_max=self._limits.value_bytes_max)
 
-    @opening
+    @awaitable_context
     async def subscribe[Published = Any](
         self,
         *names: str,

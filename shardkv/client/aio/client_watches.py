@@ -8,7 +8,7 @@ from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.aio.watch import AsyncWatch
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.client.core.watch_set import WatchSet
-from shardkv.layers.opening import opening
+from shardkv.layers.awaitable_context import awaitable_context
 from shardkv.wire.spans import Span
 from shardkv.write_batch import Text
 
@@ -16,7 +16,7 @@ from shardkv.write_batch import Text
 class AsyncClientWatches[Out: (bytes, str) = bytes, Value = Out, In = Text](AsyncClientBase[Out, Value, In]):
     """The part of a client for watches."""
 
-    @opening
+    @awaitable_context
     async def watch(
         self,
         key: Text | None = None,

@@ -8,7 +8,7 @@ from shardkv.tables.aio.client import AsyncTableStore
 from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import plan_query
 lazy from shardkv.client.aio.watch import AsyncWatch
-lazy from shardkv.layers.opening import Opening
+lazy from shardkv.layers.awaitable_context import AwaitableContext
 
 
 class AsyncTableClient[Record](AsyncTableStore[Record]):
@@ -21,7 +21,7 @@ class AsyncTableClient[Record](AsyncTableStore[Record]):
         cursor: str | None = None,
         keep: Ttl | None = None,
         timeout: float | None = None,
-    ) -> Opening[AsyncWatch[tuple[Any, ...], Record]]:
+    ) -> AwaitableContext[AsyncWatch[tuple[Any, ...], Record]]:
         """Watch the records that have `values` in the leading fields of their key; by default all.
 
         The `key` of an event is the tuple of the key fields, and the `value` of a put is the record. The other
@@ -36,4 +36,4 @@ class AsyncTableClient[Record](AsyncTableStore[Record]):
         watch = client.watch(
             start=query.start, stop=query.stop, initial=initial, cursor=cursor, timeout=timeout, **options
         )
-        return cast("Opening[AsyncWatch[tuple[Any, ...], Record]]", watch)
+        return cast("AwaitableContext[AsyncWatch[tuple[Any, ...], Record]]", watch)

@@ -14,7 +14,7 @@ from shardkv.client.core.calls import ClientCall
 from shardkv.client.core.spans import ClientSpans, is_covered, trace_parent, without_spans
 from shardkv.client.core.tracing import note_retry
 from shardkv.errors import TransactionConflict
-from shardkv.layers.opening import opening
+from shardkv.layers.awaitable_context import awaitable_context
 
 Method = Callable[..., Any]
 
@@ -71,7 +71,7 @@ def _call(name: str, method: Method) -> Method:
         return _trace(result, "snapshot", self._spans) if name == "snapshot" else result
 
     if name in OPENING_CALLS:  # asyncio only
-        return opening(traced)  # asyncio only
+        return awaitable_context(traced)  # asyncio only
     return traced
 
 
@@ -111,7 +111,7 @@ def _layer_call(name: str, method: Method) -> Method:
             return await method(self, *args, **kwargs)
 
     if name in OPENING_CALLS:  # asyncio only
-        return opening(traced)  # asyncio only
+        return awaitable_context(traced)  # asyncio only
     return traced
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.aio import AsyncRawClient
-from shardkv.layers.opening import opening
+from shardkv.layers.awaitable_context import awaitable_context
 from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscription
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
@@ -74,7 +74,7 @@ class AsyncTopic[Published = Any]:
                 hint="Split it into several messages.",
             )
 
-    @opening
+    @awaitable_context
     async def subscribe(
         self, *, keep: Ttl = SUBSCRIPTION_KEEP_S, timeout: float | None = None
     ) -> AsyncTopicSubscription[Published]:

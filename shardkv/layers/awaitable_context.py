@@ -6,7 +6,7 @@ from functools import wraps
 from typing import Any
 
 
-class Opening[Opened: AbstractAsyncContextManager[Any]]:
+class AwaitableContext[Opened: AbstractAsyncContextManager[Any]]:
     """Await it to get the object, or use it in `async with`, which also closes the object."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Opened]) -> None:
@@ -23,11 +23,11 @@ class Opening[Opened: AbstractAsyncContextManager[Any]]:
         await self._opened.__aexit__(*error)
 
 
-def opening[**Arguments, Opened: AbstractAsyncContextManager[Any]](
+def awaitable_context[**Arguments, Opened: AbstractAsyncContextManager[Any]](
     method: Callable[Arguments, Coroutine[Any, Any, Opened]],
-) -> Callable[Arguments, Opening[Opened]]:
+) -> Callable[Arguments, AwaitableContext[Opened]]:
     @wraps(method)
-    def wrapper(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Opening[Opened]:
-        return Opening(method(*args, **kwargs))
+    def wrapper(*args: Arguments.args, **kwargs: Arguments.kwargs) -> AwaitableContext[Opened]:
+        return AwaitableContext(method(*args, **kwargs))
 
     return wrapper
