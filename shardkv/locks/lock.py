@@ -12,7 +12,7 @@ if that has expired. A caller without one, such as a thread that only extends th
 child, the acquisitions of the parent count as not held.
 
 `_Lock` has the logic, as generators of `Calls`. `Lock` and `AsyncLock` make those calls, and hold the mutex.
-waiting.py has the wait for a lock, and takers.py says when an automatic extension ends.
+waiting.py has the wait for a lock, and owner_lifetime.py says when an automatic extension ends.
 """
 
 import logging
@@ -32,7 +32,7 @@ from shardkv.layers.contexts import before_lease_ends, context_of
 from shardkv.locks.alarms import call_later
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
-from shardkv.locks.takers import LockReference
+from shardkv.locks.owner_lifetime import LockReference
 from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
 from shardkv.write_batch import Text, pack_text
 
