@@ -33,7 +33,7 @@ from shardkv.locks.alarms import call_later
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.owner_lifetime import LockReference
-from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
+from shardkv.locks.waiting import LockWaiter, WaitPrimitives, WantedLock, holder_value
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
@@ -172,12 +172,12 @@ class _Lock[Store: _Store[Any, Any, Any]]:
         state = f"held, fence {self.fence}" if self._acquisition().version else "not held"
         return f"<{type(self).__name__} {self._label}: {state}>"
 
-    def _acquiring(self, face: Face) -> Calls[int]:
+    def _acquiring(self, primitives: WaitPrimitives) -> Calls[int]:
         """Implement `acquire`."""
         if self._if_ours(self._own()).version:
             raise InvalidArgument(f"The lock {self._label} is held by this object already.", hint="Release it first.")
         wanted = WantedLock(name=self.name, label=self._label, ttl=self.ttl, wait=self._wait, options=self._timeout)
-        waiter = LockWaiter(self._store, wanted, face, is_nested=is_inside_block(self._identity()))
+        waiter = LockWaiter(self._store, wanted, primitives, is_nested=is_inside_block(self._identity()))
         version, written_at = yield from waiter.acquire()
         held = self._by_caller[self._caller()] = _Acquisition(version, self._new_mutex(), waiter.mark)
         held.until = written_at + self.ttl
@@ -341,7 +341,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     def acquire(self) -> int:
         """Wait for the lock and take it; return the fencing number. Raises LockHeld when the time to wait is over."""
-        return make_calls(self._acquiring(Face(sleep=time.sleep, new_event=threading.Event, loop=None)))
+        return make_calls(self._acquiring(WaitPrimitives(sleep=time.sleep, new_event=threading.Event, loop=None)))
 
     def _start_extending(self, held: _Acquisition) -> None:
         def extend() -> None:
@@ -404,8 +404,8 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     async def acquire(self) -> int:
         """Wait for the lock and take it; return the fencing number. Raises LockHeld when the time to wait is over."""
-        face = Face(sleep=asyncio.sleep, new_event=_TaskEvent, loop=asyncio.get_running_loop())
-        return await await_calls(self._acquiring(face))
+        primitives = WaitPrimitives(sleep=asyncio.sleep, new_event=_TaskEvent, loop=asyncio.get_running_loop())
+        return await await_calls(self._acquiring(primitives))
 
     def _start_extending(self, held: _Acquisition) -> None:
         async def extend() -> None:

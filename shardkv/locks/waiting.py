@@ -67,8 +67,8 @@ class WantedLock(NamedTuple):
     """For each call of the store."""
 
 
-class Face(NamedTuple):
-    """The means of threads, or of the tasks of one event loop."""
+class WaitPrimitives(NamedTuple):
+    """The sleep and the event with which threads wait, or the tasks of one event loop."""
 
     sleep: Callable[[float], Any]
     new_event: Callable[[], Any]
@@ -86,11 +86,11 @@ _LINES: WeakValueDictionary[object, _Line] = WeakValueDictionary()
 class LockWaiter:
     """Takes a lock in a client or an engine. `is_nested`: the caller is in a block that holds this lock."""
 
-    def __init__(self, store: Any, wanted: WantedLock, face: Face, *, is_nested: bool) -> None:
+    def __init__(self, store: Any, wanted: WantedLock, primitives: WaitPrimitives, *, is_nested: bool) -> None:
         self._store = store
         self._context = context_of(store)
         self._wanted = wanted
-        self._face = face
+        self._primitives = primitives
         self._is_nested = is_nested
         self._key = pack_text(wanted.name, "key")
         self._id = os.urandom(WAITER_BYTES)
@@ -105,8 +105,8 @@ class LockWaiter:
 
     def acquire(self) -> Calls[tuple[int, float]]:
         """Return the version of the new key, and the time (monotonic) from which its TTL counts. Raises LockHeld."""
-        line = _LINES.setdefault((os.getpid(), id(self._store), self._face.loop, self._key), _Line())
-        event = self._face.new_event()
+        line = _LINES.setdefault((os.getpid(), id(self._store), self._primitives.loop, self._key), _Line())
+        event = self._primitives.new_event()
         try:
             line.append(event)
             while not self._is_nested and event not in line[:ACTIVE_WAITERS]:
@@ -215,7 +215,7 @@ class LockWaiter:
         if wakeups := self._context.lock_wakeups:
             yield partial(wakeups.pause, self._id, pause_s)
         else:
-            yield partial(self._face.sleep, pause_s)
+            yield partial(self._primitives.sleep, pause_s)
 
     def _end(self) -> Calls[None]:
         watch, self._watch = self._watch, None
