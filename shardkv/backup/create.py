@@ -41,7 +41,7 @@ from shardkv.base.names import check_name
 from shardkv.client.core.retries import overload_pause_s
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, StorageError, StoreLocked
-from shardkv.topology.starts import all_starts, kinship, starts_to_store
+from shardkv.topology.start_history import all_starts, kinship, starts_to_store
 from shardkv.topology.view import Topology
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard
 from shardkv.wire.messages import Op

@@ -4,7 +4,7 @@ from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.standby.positions import Positions
 from shardkv.standby.source import LastMarks, stored_as
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.starts import kinship
+from shardkv.topology.start_history import kinship
 
 
 def reason_to_pause(positions: Positions, marks: LastMarks, role: RoleDocument, own_id: str) -> str:

@@ -12,7 +12,7 @@ from shardkv.backup.following.series_writer import cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import Identity, MarkedRole
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.role import SUMMARY_ROW, EarlyExpiry, RoleDocument, StandbySummary
-from shardkv.topology.starts import KnownStarts
+from shardkv.topology.start_history import KnownStarts
 from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.view import Topology
 

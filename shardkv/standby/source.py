@@ -33,7 +33,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
 from shardkv.standby.late_objects import last_arrived
 from shardkv.standby.replication_lag import ReplicationLag
-from shardkv.topology.starts import KnownStarts, kinship
+from shardkv.topology.start_history import KnownStarts, kinship
 
 KEPT_BYTES_MAX = 64 * MIB
 CHUNK_BYTES = MIB // 16

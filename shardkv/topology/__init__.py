@@ -5,7 +5,7 @@
     role                whether the cluster is writable or a standby
     role_changes        each change of that role, with its precondition
     succession          what it stores about promotions and other sites
-    starts              the starts of the nodes, which tell a cluster from its copies
+    start_history       the starts of the nodes, which tell a cluster from its copies
     machines            the machine that an address belongs to
     view, shard_map     `Topology`, all documents at one revision, with indexes
     scatter, parts      split a request by node, and a transaction by shard

@@ -51,7 +51,7 @@ from shardkv.backup.location.series_parts import changes_up_to, last_changes, se
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
 from shardkv.errors import CursorExpired, ShardKVError, StoreLocked, UnknownKeyspace
-from shardkv.topology.starts import kinship
+from shardkv.topology.start_history import kinship
 from shardkv.topology.view import Topology
 
 S3_REFRESH_INTERVAL_S = 30.0

@@ -36,7 +36,7 @@ from shardkv.control.commands.losses import losses_of
 from shardkv.control.state.drops import dropped_keys, unfinished_drops
 from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
-from shardkv.topology.starts import KnownStarts, all_starts, kinship, starts_to_store
+from shardkv.topology.start_history import KnownStarts, all_starts, kinship, starts_to_store
 from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology

@@ -42,7 +42,7 @@ from msgspec.structs import replace
 from shardkv.control.shards.node_steps import parse_label
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.documents import Loss, Partition, SizeLimit, TopologyBound
-from shardkv.topology.starts import KnownStarts
+from shardkv.topology.start_history import KnownStarts
 from shardkv.wire.spans import outside
 
 FORMAT = 1

@@ -42,7 +42,7 @@ from shardkv.backup.location.series_ends import SeriesEnd, read_ends
 from shardkv.backup.results import Period
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
-from shardkv.topology.starts import kinship
+from shardkv.topology.start_history import kinship
 
 SMALL_OBJECT_BYTES = 8 * MIB
 """An object up to this size is read with one request."""

@@ -17,7 +17,7 @@ from shardkv.backup.location.series_ends import EndsWriter, SeriesEnd, read_ends
 from shardkv.backup.restoring.staging import Stagings
 from shardkv.cli.admin.backup import backup
 from shardkv.cli.main import main
-from shardkv.topology.starts import KnownStarts, starts_to_store
+from shardkv.topology.start_history import KnownStarts, starts_to_store
 from tests.shardkv.backup.world import GOLDEN, contents, fill, flip, states
 from tests.worlds import s3_mock
 from tests.worlds.following import following

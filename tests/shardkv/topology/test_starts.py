@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.topology.documents import NODES, NodeDocument, encode_document
-from shardkv.topology.starts import KnownStarts, all_starts, earlier_starts, kinship, starts_to_store
+from shardkv.topology.start_history import KnownStarts, all_starts, earlier_starts, kinship, starts_to_store
 from shardkv.topology.view import Topology
 
 rng = random.Random(1)

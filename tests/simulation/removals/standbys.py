@@ -27,7 +27,7 @@ from shardkv.standby.running import StandbyRun
 from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
 from shardkv.standby.writer import SoleWriter
-from shardkv.topology import role_changes, starts
+from shardkv.topology import role_changes, start_history
 from shardkv.topology.role import RoleDocument
 from shardkv_node.process import NodeProcess
 from shardkv_node.watch.reader import HistoryReader
@@ -346,7 +346,7 @@ STANDBY_REMOVALS = {
     "Y20/running": (
         "source_is_put_back_to_a_snapshot_of_its_running_nodes",
         GIVEN_UP,
-        (starts._kinship_of, "if has_missed_a_start", "if False"),
+        (start_history._kinship_of, "if has_missed_a_start", "if False"),
         _NOT_UNDONE,
     ),
     "Y20/beyond-head": ("running_source_is_put_back_at_once", GIVEN_UP, _NOT_UNDONE),
