@@ -16,8 +16,8 @@ from shardkv.standby.results import SiteChange
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import SiteAccess, SoleWriter, displacing, new_keyspace_name
 from shardkv.topology import role_changes
+from shardkv.topology.promotion_lineage import is_taken_over
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import is_taken_over
 
 
 def create(

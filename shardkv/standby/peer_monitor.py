@@ -23,8 +23,8 @@ from shardkv.standby.promotion_records import note_siblings, siblings_in, write_
 from shardkv.standby.source import StandbySource
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology import role_changes
+from shardkv.topology.promotion_lineage import SEEN, SIBLING, Rival, Upstream
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import SEEN, SIBLING, Rival, Upstream
 from shardkv.topology.view import Topology
 
 WRITABLE_MOMENTS = 3

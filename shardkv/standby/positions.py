@@ -11,9 +11,9 @@ from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import Identity, MarkedRole
 from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.topology.promotion_lineage import Origin, Upstream
 from shardkv.topology.role import SUMMARY_ROW, EarlyExpiry, RoleDocument, StandbySummary
 from shardkv.topology.start_history import KnownStarts
-from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.view import Topology
 
 FORMAT = 1

@@ -32,8 +32,8 @@ from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
 from shardkv.topology import role_changes
+from shardkv.topology.promotion_lineage import PromotionClaim, Rival, Upstream
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import PromotionClaim, Rival, Upstream
 from shardkv.topology.view import Topology
 
 STEP_WAIT_S = 5.0

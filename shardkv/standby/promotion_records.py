@@ -17,7 +17,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.standby.source import stored_clusters
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology import role_changes
-from shardkv.topology.succession import SIBLING, Origin, PromotionClaim, Rival, Upstream, is_taken_over
+from shardkv.topology.promotion_lineage import SIBLING, Origin, PromotionClaim, Rival, Upstream, is_taken_over
 from shardkv.topology.view import Topology
 
 PATIENCE_S = 5.0

@@ -11,8 +11,8 @@ from shardkv.standby.promotion_records import LOCATION_ERRORS, open_other
 from shardkv.standby.results import Promotion, SiteChange
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology import role_changes
+from shardkv.topology.promotion_lineage import SUCCESSOR, Rival
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import SUCCESSOR, Rival
 
 
 def stop_writes(site: SiteAccess) -> SiteChange:

@@ -46,8 +46,8 @@ from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
 from shardkv.topology import role_changes
+from shardkv.topology.promotion_lineage import PromotionClaim, Upstream
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import PromotionClaim, Upstream
 from shardkv.topology.view import Topology
 
 

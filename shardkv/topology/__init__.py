@@ -4,7 +4,7 @@
     documents, users    the stored documents of keyspaces, shards, nodes, jobs and users
     role                whether the cluster is writable or a standby
     role_changes        each change of that role, with its precondition
-    succession          what it stores about promotions and other sites
+    promotion_lineage   what it stores about promotions and other sites
     start_history       the starts of the nodes, which tell a cluster from its copies
     machines            the machine that an address belongs to
     view, shard_map     `Topology`, all documents at one revision, with indexes

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from shardkv.errors import ReadOnly
-from shardkv.topology.succession import SUCCESSOR, PromotionClaim, Rival, Upstream, is_taken_over
+from shardkv.topology.promotion_lineage import SUCCESSOR, PromotionClaim, Rival, Upstream, is_taken_over
 from shardkv.wire.messages import Lineage
 
 RoleState = Literal["writable", "frozen", "standby", "superseded"]

@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from shardkv.errors import ConditionFailed, InvalidArgument
+from shardkv.topology.promotion_lineage import IGNORED, SUCCESSOR, PromotionClaim, Rival, Upstream
 from shardkv.topology.role import SETTLED_KEPT, RoleDocument
-from shardkv.topology.succession import IGNORED, SUCCESSOR, PromotionClaim, Rival, Upstream
 
 
 def role_changed() -> ConditionFailed:

@@ -16,8 +16,8 @@ from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import WITHDRAWN, PromotionRecord, PromotionRecords
 from shardkv.backup.results import Progress
 from shardkv.errors import ShardKVError
+from shardkv.topology.promotion_lineage import IGNORED, SUCCESSOR, Rival, is_taken_over
 from shardkv.topology.role import RIVALS_KEPT, RoleDocument
-from shardkv.topology.succession import IGNORED, SUCCESSOR, Rival, is_taken_over
 from shardkv.topology.view import Topology
 
 HURRIED_EVERY_S = 0.1

@@ -36,8 +36,8 @@ from shardkv.control.commands.losses import losses_of
 from shardkv.control.state.drops import dropped_keys, unfinished_drops
 from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
+from shardkv.topology.promotion_lineage import Origin, Upstream
 from shardkv.topology.start_history import KnownStarts, all_starts, kinship, starts_to_store
-from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.wire import watch as wire

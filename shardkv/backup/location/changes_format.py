@@ -48,8 +48,8 @@ from shardkv.backup.location.format import ID, BackupDamage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.topology.documents import KeyspaceDocument, Loss, Partition, TopologyBound
+from shardkv.topology.promotion_lineage import PromotionClaim, Upstream
 from shardkv.topology.start_history import KnownStarts
-from shardkv.topology.succession import PromotionClaim, Upstream
 from shardkv.topology.tokens import TOKEN_OF, has_one_tag, hash_token
 from shardkv.wire.frames import encode
 from shardkv.wire.spans import Span, overlap

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from shardkv.backup.location.format import PART, BackupDamage, MissingObject
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.errors import StorageError, UnsupportedFormat
-from shardkv.topology.succession import Origin, PromotionClaim
+from shardkv.topology.promotion_lineage import Origin, PromotionClaim
 
 PROMOTED = "promoted"
 FIRST_LINE = b"shardkv-promoted 1\n"

@@ -7,9 +7,9 @@ from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords
 from shardkv.backup.restoring.choice import Choice, own_id
 from shardkv.backup.restoring.states import SavedStates
 from shardkv.errors import StorageError
+from shardkv.topology.promotion_lineage import is_taken_over
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.start_history import all_starts, kinship
-from shardkv.topology.succession import is_taken_over
 from shardkv.topology.view import Topology
 
 

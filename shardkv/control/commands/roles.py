@@ -16,10 +16,10 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import ShardUnavailable
 from shardkv.topology import role_changes
 from shardkv.topology.documents import KEYSPACES, ROLE_KEY, USERS
+from shardkv.topology.promotion_lineage import Rival
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.role import RIVALS_KEPT, SETTLED_KEPT, RoleDocument
 from shardkv.topology.role_changes import role_changed
-from shardkv.topology.succession import Rival
 from shardkv.topology.users import UserDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaCompare, MetaTxn

@@ -10,8 +10,8 @@ from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
 from shardkv.control.status.diagnosis import refusal_code, with_findings
 from shardkv.control.status.findings import Finding, finding
 from shardkv.control.status.status import SiteStatus, Status
+from shardkv.topology.promotion_lineage import IGNORED, SEEN, SIBLING, SUCCESSOR, Rival
 from shardkv.topology.role import EarlyExpiry, RoleDocument, StandbySummary
-from shardkv.topology.succession import IGNORED, SEEN, SIBLING, SUCCESSOR, Rival
 
 BEHIND_AFTER_S = 60
 NAMES_SHOWN = 5

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from shardkv import ConditionFailed, InvalidArgument
 from shardkv.topology import role_changes as changes
+from shardkv.topology.promotion_lineage import Origin, PromotionClaim, Upstream
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import Origin, PromotionClaim, Upstream
 
 CLAIM = PromotionClaim("aa", 70_000, [Origin("east")], untold=["east"], stops=False)
 UPSTREAM = Upstream([Origin("east")], "writable", 3, ["east"], {"east": 0})
