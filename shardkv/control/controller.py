@@ -23,7 +23,7 @@ from shardkv.control.jobs.healing import Healer
 from shardkv.control.jobs.job_steps import JobRun
 from shardkv.control.jobs.link_handovers import LinkHandovers
 from shardkv.control.jobs.replica_backlog import ReplicaBacklog
-from shardkv.control.recovery import doubts
+from shardkv.control.recovery import in_doubt_shards
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ShardReport
@@ -90,7 +90,7 @@ class Controller:
             lambda: [keyspaces.place_default(topology, cluster.sites)],
             lambda: [keyspaces.place_piece(topology, cluster.sites)],
             lambda: [keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported)],
-            lambda: [doubts.settle(cluster)],
+            lambda: [in_doubt_shards.settle(cluster)],
             lambda: [restore.next_txn(cluster)],
             lambda: [repartitions.clean_up(topology)],
             lambda: self._check_changes(cluster),

@@ -1,6 +1,6 @@
 """Why a job waits, if none of its own steps has said so: for another job, a handover, or a shard that is not served."""
 
-from shardkv.control.recovery.doubts import doubt_advice
+from shardkv.control.recovery.in_doubt_shards import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import JobDocument, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.control.recovery import survivors
-from shardkv.control.recovery.doubts import survey_of
+from shardkv.control.recovery.in_doubt_shards import survey_of
 from shardkv.control.recovery.terms import TERM_MAX, grant_term, granted_term, safe_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import next_epoch

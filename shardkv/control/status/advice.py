@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from shardkv.base.units import counted
 from shardkv.control.commands.restore import stagings
-from shardkv.control.recovery.doubts import doubt_advice
+from shardkv.control.recovery.in_doubt_shards import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.keyspaces import may_be_launched
