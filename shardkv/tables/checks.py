@@ -1,4 +1,4 @@
-"""Compares one record with the indexes of its table (TABLES.md: reading). Pure.
+"""Compares one record with the indexes of its table (TABLES.md: transform). Pure.
 
 Errors about a stored record name its key, and quote none of its other values: they end up in logs and replies.
 """

@@ -306,11 +306,11 @@ class TableKeys:
         return [name for name in own if not name.startswith("~")]
 
     def notes(self, text: str) -> bytes:
-        """Return what the notes of one reading start with."""
+        """Return what the notes of one transform start with."""
         return self.all_notes + f"{text}~".encode()
 
     def notes_with(self, key: bytes) -> bytes | None:
-        """Return `notes` for the reading of a key that starts with `all_notes`; None if it is no note."""
+        """Return `notes` for the transform of a key that starts with `all_notes`; None if it is no note."""
         found = _NOTE.fullmatch(key, len(self.all_notes))
         return None if found is None else self.notes(found[1].decode())
 

@@ -18,7 +18,7 @@ from uuid import UUID
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.tables.readings import choices_of, reading_of
+from shardkv.tables.field_transforms import choices_of, transforms_of
 from shardkv.tables.shapes import DeclaredField, declared_fields, options_of
 
 DEPTH_MAX = 4
@@ -71,7 +71,7 @@ def exact_forms_of(owner: Any, field: DeclaredField, depth: int = 0, model: Any 
     """Return the exact forms of a field of a class. `model`: the pydantic model that contains the class, if any."""
     model = owner if hasattr(owner, "model_fields") else model
     # A nested model counts as a conversion there. Here its own fields are checked.
-    if model and {*reading_of(owner, field._replace(aliases=(), default=None, factory=None))} - _models_in(
+    if model and {*transforms_of(owner, field._replace(aliases=(), default=None, factory=None))} - _models_in(
         field.annotation
     ):
         return ()

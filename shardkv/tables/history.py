@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from shardkv.tables.forms import JsonForm
 
-READINGS_MAX = 100
-"""Forgetting a reading only means that it is compared again."""
+TRANSFORMS_MAX = 100
+"""Forgetting a transform only means that it is compared again."""
 
-ReadingState = Literal["comparing", "shared", "alone"]
-"""Programs with other readings leave notes. While a reading is alone, they must first change its state."""
+TransformState = Literal["comparing", "shared", "alone"]
+"""Programs with other transforms leave notes. While a transform is alone, they must first change its state."""
 
 
 class KnownField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -33,12 +33,12 @@ class KnownField(msgspec.Struct, frozen=True, omit_defaults=True):
     required: bool = False
 
 
-class KnownReading(msgspec.Struct, frozen=True):
-    """A way to read the fields of an index, on which a program relies; see readings.py."""
+class FieldTransform(msgspec.Struct, frozen=True):
+    """A way to read the fields of an index, on which a program relies; see field_transforms.py."""
 
     notes: str
     """The random text in the keys of its notes."""
-    state: ReadingState
+    state: TransformState
 
 
 class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -46,8 +46,8 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     """The marks of the types, in the order of their first writes."""
     fields: dict[str, KnownField] = {}
     """By path; see shapes.py."""
-    readings: dict[str, KnownReading] = {}
-    """By their marks, the oldest first."""
+    readings: dict[str, FieldTransform] = {}
+    """The field transforms by their marks, the oldest first. "readings" is their stored name."""
     choices: dict[str, tuple[str | int, ...]] = {}
     """By field of the record: the values that the enums and literals of all types allow. Empty: one allows any."""
     forms: dict[str, tuple[JsonForm, ...]] = {}
@@ -79,10 +79,10 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         added = {path: replace(each, type=len(self.types)) for path, each in sorted(fields.items())}
         return replace(self, types=(*self.types, mark), fields=self.fields | added)
 
-    def with_readings(self, changes: Mapping[str, KnownReading | None]) -> TypeHistory:
-        """Return the history with these readings. None removes one."""
+    def with_transforms(self, changes: Mapping[str, FieldTransform | None]) -> TypeHistory:
+        """Return the history with these transforms. None removes one."""
         kept = [(mark, each) for mark, each in {**self.readings, **changes}.items() if each is not None]
-        return replace(self, readings=dict(kept[-READINGS_MAX:]))
+        return replace(self, readings=dict(kept[-TRANSFORMS_MAX:]))
 
     def known(self, path: str) -> KnownField:
         """Return what is known about a field. A table of format 1 may have fields that its history lacks."""

@@ -18,7 +18,7 @@ class Misread(NamedTuple):
 
 
 class Misreads:
-    """The findings for one reading. They may be outdated, so a caller compares their records again. Thread-safe."""
+    """The findings for one transform. They may be outdated, so a caller compares their records again. Thread-safe."""
 
     def __init__(self) -> None:
         self.found: list[Misread] = []
@@ -28,7 +28,7 @@ class Misreads:
         self.new_notes = set[bytes]()
         """The notes that the client knows of, and has yet to compare."""
         self.unrecorded = set[str]()
-        """The NOTES of each reading for which the client has compared all records, but could not record that."""
+        """The NOTES of each transform for which the client has compared all records, but could not record that."""
         self.quiet_checks = 0
         """The checks in a row that have found no new note."""
         self.quiet_periods = 0

@@ -21,7 +21,7 @@ from shardkv.tables.reports import TableProblem, TableReport
 from shardkv.tables.schema import NAME, TableSchema
 from shardkv.wire.spans import Span, contains, overlap
 lazy from shardkv.tables.blocking.audit import check_entries, check_records, definition_in
-lazy from shardkv.tables.blocking.definitions import read_copy, replace_readings
+lazy from shardkv.tables.blocking.definitions import read_copy, replace_transforms
 lazy from shardkv.tables.blocking.notes import delete_unused_notes
 lazy from shardkv.tables.blocking.steps import STEP_KEYS, end_of, transact_in_parts
 lazy from shardkv.tables.untyped import UntypedTable
@@ -97,7 +97,7 @@ class TableOwner(KeyOwner):
             report.records += len(own)
             on_progress(self, done := done + len(rows))
         if report.records and self.can_repair(span):
-            self._forget_readings(db)
+            self._forget_transforms(db)
         start, stop = self._keys.records if records is None or not self.can_repair(span) else records
         for rows in _pages(db, self._keys.entries):
             own = [row for row in rows if start <= self.prefix + row[1] < stop and self._keys.index_of(row[0])]
@@ -136,11 +136,11 @@ class TableOwner(KeyOwner):
         definition = definition_in(tx, self._table)
         return [] if definition is None else check_records(tx, self._table, definition.maintained(), keys, repair=True)
 
-    def _forget_readings(self, db: RawStore) -> None:
+    def _forget_transforms(self, db: RawStore) -> None:
         """Plain writes leave no notes, so programs with validators must compare all records again."""
         known = read_copy(db, self._table).definition.history.readings
         while marks := known.keys() & (copy := read_copy(db, self._table)).definition.history.readings.keys():
-            replace_readings(db, self._table, copy, dict.fromkeys(marks))
+            replace_transforms(db, self._table, copy, dict.fromkeys(marks))
         if known:
             delete_unused_notes(db, self._table)
 

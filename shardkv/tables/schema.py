@@ -24,10 +24,10 @@ from shardkv.tables.definition import (
     untagged,
 )
 from shardkv.tables.field_paths import FieldPath, resolve_path
+from shardkv.tables.field_transforms import choices_of, transforms_of
 from shardkv.tables.forms import TEXT, JsonForm, exact_forms_of, inexact
-from shardkv.tables.history import KnownField, KnownReading, mark_of, type_mark
+from shardkv.tables.history import FieldTransform, KnownField, mark_of, type_mark
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
-from shardkv.tables.readings import choices_of, reading_of
 from shardkv.tables.records import RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
 from shardkv.tables.zones import TimeField, time_fields_of
@@ -163,12 +163,15 @@ class TableSchema[Record]:
         return {alias for known in self.paths.values() for alias in known.aliases}
 
     @cached_property
-    def _readings(self) -> dict[str, list[str]]:
+    def _transforms(self) -> dict[str, list[str]]:
         """By index."""
         own = {field.name: (self.record_type, field) for each in self.shape.objects for field in each.fields.values()}
         return {
             index: [
-                fact for path in paths for owner in path.owners or [own[path.steps[0]]] for fact in reading_of(*owner)
+                fact
+                for path in paths
+                for owner in path.owners or [own[path.steps[0]]]
+                for fact in transforms_of(*owner)
             ]
             for index, paths in self._index_paths.items()
         }
@@ -181,19 +184,19 @@ class TableSchema[Record]:
             found += time_fields_of(self.index_names[name], index.fields, self.keys.index_prefix(name), is_index=True)
         return found
 
-    def reading_mark(self, name: str, stored: IndexDefinition) -> str | None:
+    def transform_mark(self, name: str, stored: IndexDefinition) -> str | None:
         """Return what identifies how the type reads the fields of a declared index; None: just as the index does."""
         fields = self.declared.indexes[name].fields
-        if not self._readings[name] and fields == stored.fields:
+        if not self._transforms[name] and fields == stored.fields:
             return None
-        return mark_of([name, stored.added, fields, self._readings[name]])
+        return mark_of([name, stored.added, fields, self._transforms[name]])
 
-    def other_readings(self, stored: TableDefinition) -> dict[str, KnownReading]:
-        """Return the readings in the history that this program does not have, by their marks."""
+    def other_transforms(self, stored: TableDefinition) -> dict[str, FieldTransform]:
+        """Return the transforms in the history that this program does not have, by their marks."""
         if not stored.history.readings:
             return {}
-        own = {self.reading_mark(name, index) for name, index in stored.indexes.items() if self.declares(name, index)}
-        return {mark: reading for mark, reading in stored.history.readings.items() if mark not in own}
+        own = {self.transform_mark(name, index) for name, index in stored.indexes.items() if self.declares(name, index)}
+        return {mark: transform for mark, transform in stored.history.readings.items() if mark not in own}
 
     def _to_names(self, given: FieldNames, owner: str) -> tuple[str, ...]:
         names = (given,) if isinstance(given, str) else tuple(given) if isinstance(given, Sequence) else ()

@@ -89,7 +89,7 @@ class _UntypedSchema(TableSchema[bytes]):
         self.drop_unknown = True
         self._id_pattern = id_pattern(definition)
 
-    def reading_mark(self, name: str, stored: IndexDefinition) -> None:
+    def transform_mark(self, name: str, stored: IndexDefinition) -> None:
         return None
 
     def id_of(self, record: bytes) -> bytes:

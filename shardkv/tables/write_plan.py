@@ -38,7 +38,7 @@ def plan_writes(table: TableSchema[Any], stored: TableDefinition) -> WritePlan:
     return WritePlan(
         indexes,
         has_unique=any(index.unique for index in indexes.values()),
-        compared={name for name, index in indexes.items() if name in declared and table.reading_mark(name, index)},
+        compared={name for name, index in indexes.items() if name in declared and table.transform_mark(name, index)},
         lacked=lacked_fields(table, stored),
         renamed=[field for field in fields if not table.aliases.isdisjoint((field.name, *field.path))],
         unenforced=[name for name in promised if name not in declared],

@@ -1,9 +1,9 @@
 """Finds the records that this program reads with other values than an index has, before it relies on that index.
 
-Most types read their indexed fields just as they are stored, and need no check. Any other reading is compared with all
-records once, and the definition then remembers it for all programs. After that, only the records that programs with
-other readings store are compared (TABLES.md: reading, note, misread). Readers never rewrite a record: they may lack the
-right, and their validators may destroy values.
+Most types read their indexed fields just as they are stored, and need no check. Any other transform is compared with
+all records once, and the definition then remembers it for all programs. After that, only the records that programs with
+other transforms store are compared (TABLES.md: transform, note, misread). Readers never rewrite a record: they may lack
+the right, and their validators may destroy values.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.aio import AsyncRawReader, AsyncRawStore
-from shardkv.tables.aio.definitions import DefinitionCopy, new_reading, read_copy, replace_readings
+from shardkv.tables.aio.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
 from shardkv.tables.aio.notes import compare_noted, note_misreads
 from shardkv.tables.checks import misread, misread_positions
 from shardkv.tables.definition import IndexDefinition
@@ -31,19 +31,19 @@ OnStep = Callable[[], Awaitable[None]]
 
 
 class _Known(dict[tuple[str, str], Misreads]):
-    """By table and reading."""
+    """By table and transform."""
 
 
 def misreads_of(store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> Misreads:
     """Return what a client has found out about a stored index that the program declares."""
     known = store._layers.state(_Known)
-    key = table.name, table.reading_mark(name, index) or ""
+    key = table.name, table.transform_mark(name, index) or ""
     return known.get(key) or known.setdefault(key, Misreads())
 
 
 def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
     """Return whether the client knows all misread records of a declared index, for as long as the copy is current."""
-    mark = table.reading_mark(name, copy.definition.indexes[name])
+    mark = table.transform_mark(name, copy.definition.indexes[name])
     return mark is None or mark in copy.agreed
 
 
@@ -51,8 +51,8 @@ def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) 
     """Return whether `require_agreement` would compare all records, and not just the noted ones."""
     if is_checked(table, name, copy):
         return False
-    reading = copy.definition.history.readings.get(table.reading_mark(name, copy.definition.indexes[name]) or "")
-    return reading is None or reading.state == "comparing"
+    transform = copy.definition.history.readings.get(table.transform_mark(name, copy.definition.indexes[name]) or "")
+    return transform is None or transform.state == "comparing"
 
 
 async def require_agreement(
@@ -66,16 +66,16 @@ async def require_agreement(
     if is_checked(table, name, copy) or not copy.version:
         return True
     index = copy.definition.indexes[name]
-    mark = table.reading_mark(name, index) or ""
+    mark = table.transform_mark(name, index) or ""
     known = misreads_of(store, table, name, index)
-    reading = copy.definition.history.readings.get(mark)
+    transform = copy.definition.history.readings.get(mark)
     try:
-        if reading is None or (reading.state == "comparing" and reading.notes not in known.unrecorded):
+        if transform is None or (transform.state == "comparing" and transform.notes not in known.unrecorded):
             await _record_agreement(store, table, name, index, mark, on_step)
             return False
-        had_notes = await compare_noted(store, table, name, index, reading, known)
+        had_notes = await compare_noted(store, table, name, index, transform, known)
     except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
-        notes = "" if reading is None else reading.notes
+        notes = "" if transform is None else transform.notes
         if notes not in known.unrecorded:
             with suppress(AuthError):
                 async for misreads, _ in compare_records(store, table, name, index, on_step):
@@ -84,11 +84,11 @@ async def require_agreement(
         if isinstance(error, AuthError):
             copy.agreed.add(mark)  # with the next definition, another program may have requested notes for it
         return True
-    if reading.state == "alone":  # so no further note can come
+    if transform.state == "alone":  # so no further note can come
         copy.agreed.add(mark)
-    elif reading.state == "shared" and _is_quiet(known, had_notes=had_notes):
+    elif transform.state == "shared" and _is_quiet(known, had_notes=had_notes):
         with suppress(ShardKVError):  # this only saves later checks
-            await replace_readings(store, table, copy, {mark: replace(reading, state="alone")})
+            await replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
             await read_copy(store, table)
             return False
     return True
@@ -137,23 +137,23 @@ def _is_quiet(known: Misreads, *, had_notes: bool) -> bool:
 async def _record_agreement(
     store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition, mark: str, on_step: OnStep | None
 ) -> None:
-    """Add a reading to the definition, compare all records, and record that, unless another program has."""
+    """Add a transform to the definition, compare all records, and record that, unless another program has."""
     compared = None
     while (copy := await read_copy(store, table)).version:
-        reading = copy.definition.history.readings.get(mark)
-        if reading is None:  # first, so that the writes behind the comparison leave notes
-            await replace_readings(store, table, copy, {mark: new_reading("comparing")})
-        elif reading.state != "comparing":
+        transform = copy.definition.history.readings.get(mark)
+        if transform is None:  # first, so that the writes behind the comparison leave notes
+            await replace_transforms(store, table, copy, {mark: new_transform("comparing")})
+        elif transform.state != "comparing":
             return
-        elif reading == compared:
-            await replace_readings(store, table, copy, {mark: replace(reading, state="alone")})
+        elif transform == compared:
+            await replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
         else:
             async for misreads, _ in compare_records(store, table, name, index, on_step):
                 if misreads:
-                    await note_misreads(store, table, reading, dict.fromkeys(each.record_id for each in misreads))
-                # Writers remove a reading whose notes pile up.
-                await compare_noted(store, table, name, index, reading, misreads_of(store, table, name, index))
-            compared = reading
+                    await note_misreads(store, table, transform, dict.fromkeys(each.record_id for each in misreads))
+                # Writers remove a transform whose notes pile up.
+                await compare_noted(store, table, name, index, transform, misreads_of(store, table, name, index))
+            compared = transform
 
 
 async def compare_records(

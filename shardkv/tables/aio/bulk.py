@@ -17,9 +17,9 @@ from shardkv.tables.aio.unready import AsyncUniqueValues
 from shardkv.tables.aio.writes import NamedFields, RecordPut, delete_records, plan_put, plan_puts, put_records
 from shardkv.tables.aio.zones import check_zones
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
+from shardkv.tables.field_transforms import describe_function
 from shardkv.tables.history import mark_of
 from shardkv.tables.queries import TableQuery
-from shardkv.tables.readings import describe_function
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
 

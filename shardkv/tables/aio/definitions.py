@@ -20,7 +20,7 @@ from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import bookkeeping
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
 from shardkv.tables.fences import all_fences, fence_beside
-from shardkv.tables.history import KnownReading, ReadingState
+from shardkv.tables.history import FieldTransform, TransformState
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.write_plan import WritePlan, plan_writes
 from shardkv.write_batch import WriteBatch
@@ -46,7 +46,7 @@ class DefinitionCopy(NamedTuple):
     """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
     the one that it has used."""
     agreed: set[str]
-    """The marks of the readings that are alone and whose last notes are compared, or that a client may not check."""
+    """The marks of the transforms that are alone and whose last notes are compared, or that a client may not check."""
     plans: WeakKeyDictionary[TableSchema[Any], WritePlan]
 
     def plan_for(self, table: TableSchema[Any]) -> WritePlan:
@@ -158,8 +158,8 @@ async def stored_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definiti
             table.paths, table.forms, table.exact_forms
         )
         if copy.definition is table.declared:  # the table has no record that the type could misread
-            marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
-            history = history.with_readings({mark: new_reading("alone") for mark in marks if mark})
+            marks = [table.transform_mark(name, index) for name, index in table.declared.indexes.items()]
+            history = history.with_transforms({mark: new_transform("alone") for mark in marks if mark})
         definition = replace(copy.definition, history=history)
         try:
             await replace_definition(store, table, copy, definition)
@@ -180,12 +180,12 @@ async def replace_definition(
 ) -> None:
     """Store the first definition, or one with another history, unless the stored one has changed since `copy`.
 
-    Other programs must learn of a new history only if it changes the readings, or how an indexed field is read.
+    Other programs must learn of a new history only if it changes the transforms, or how an indexed field is read.
     """
     key = table.keys.definition
-    has_same_readings = definition.history.readings == copy.definition.history.readings
+    has_same_transforms = definition.history.readings == copy.definition.history.readings
     with suppress(ConditionFailed), bookkeeping():
-        if copy.version and has_same_readings and definition.indexed_fields() == copy.definition.indexed_fields():
+        if copy.version and has_same_transforms and definition.indexed_fields() == copy.definition.indexed_fields():
             await store.put(key, encode_definition(definition), if_version=copy.version)
             return
         batch = WriteBatch()
@@ -194,16 +194,16 @@ async def replace_definition(
         await store.write(batch, if_versions={key: copy.version}, atomic=True)
 
 
-def new_reading(state: ReadingState) -> KnownReading:
-    return KnownReading(os.urandom(STAMP_BYTES).hex(), state)
+def new_transform(state: TransformState) -> FieldTransform:
+    return FieldTransform(os.urandom(STAMP_BYTES).hex(), state)
 
 
-async def replace_readings(
-    store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, changes: Mapping[str, KnownReading | None]
+async def replace_transforms(
+    store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy, changes: Mapping[str, FieldTransform | None]
 ) -> None:
-    """Change or remove some readings, unless the definition has changed since `copy`, or is not stored."""
+    """Change or remove some transforms, unless the definition has changed since `copy`, or is not stored."""
     if copy.version:
-        history = copy.definition.history.with_readings(changes)
+        history = copy.definition.history.with_transforms(changes)
         # Format 1 has no stamp, so a state that returns would otherwise look as if it had never changed.
         revision = copy.definition.revision + 1
         await replace_definition(store, table, copy, replace(copy.definition, history=history, revision=revision))

@@ -22,7 +22,7 @@ SCANS_AFTER_REFUSAL = 100
 
 
 class AsyncTableNoteFeed:
-    """The notes of one reading, which start with `prefix`. Threads or tasks can share it."""
+    """The notes of one transform, which start with `prefix`. Threads or tasks can share it."""
 
     def __init__(self, known: Misreads, prefix: bytes, owner: object) -> None:
         self.prefix = prefix
@@ -104,7 +104,7 @@ class AsyncTableNoteFeed:
 
 
 class _Feeds(dict[Misreads, AsyncTableNoteFeed]):
-    """Those of a client, by what it knows of their readings."""
+    """Those of a client, by what it knows of their transforms."""
 
 
 def feed_of(store: AsyncRawStore, known: Misreads, prefix: bytes) -> AsyncTableNoteFeed:

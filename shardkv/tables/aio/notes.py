@@ -1,10 +1,10 @@
-"""Notes, which name the records that a reading has not been compared with yet (TABLES.md: note).
+"""Notes, which name the records that a transform has not been compared with yet (TABLES.md: note).
 
-A writer cannot run the validators of other programs. So it names its records in a note for each of their readings, and
-those programs compare just these records before they rely on an index.
+A writer cannot run the validators of other programs. So it names its records in a note for each of their transforms,
+and those programs compare just these records before they rely on an index.
 
 Invariants: a note commits with its records, and is never changed. It is deleted only after none of its records was
-found misread, or after its reading has left the definition.
+found misread, or after its transform has left the definition.
 """
 
 import os
@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import bookkeeping
-from shardkv.tables.aio.definitions import DefinitionCopy, read_copy, replace_readings
+from shardkv.tables.aio.definitions import DefinitionCopy, read_copy, replace_transforms
 from shardkv.tables.aio.note_feed import feed_of
 from shardkv.tables.checks import misread_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import tag_beside
-from shardkv.tables.history import KnownReading
+from shardkv.tables.history import FieldTransform
 from shardkv.tables.misreads import Misread, Misreads
 from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
@@ -35,7 +35,7 @@ NAME_BYTES = 8
 SAMPLE = b"00"
 """One name in 256 starts with this. The writer of such a note counts the others like it."""
 SAMPLES_MAX = 40
-"""About 10,000 notes. If that many are left, their reading has probably gone with its programs."""
+"""About 10,000 notes. If that many are left, their transform has probably gone with its programs."""
 
 
 class _MayNote(dict[str, bool]):
@@ -43,24 +43,24 @@ class _MayNote(dict[str, bool]):
 
 
 class _OpenNotes(dict[bytes, tuple[bytes, list[bytes]]]):
-    """By the prefix of a reading: the key and the ids of an attempt's last note. Each note uses up one of its keys."""
+    """By the prefix of a transform: the key and the ids of an attempt's last note. Each note uses up one of its keys."""
 
 
 async def note_records(
     tx: AsyncRawTransaction, table: TableSchema[Any], copy: DefinitionCopy, record_ids: Sequence[bytes]
 ) -> None:
-    """Name the records that a transaction stores, for each reading that this program does not have."""
+    """Name the records that a transaction stores, for each transform that this program does not have."""
     store = tx._store
-    others = table.other_readings(copy.definition)
+    others = table.other_transforms(copy.definition)
     if not others or not await _may_note(store, table):
         return
     with suppress(AuthError):
-        if any(reading.state == "alone" for reading in others.values()):
+        if any(transform.state == "alone" for transform in others.values()):
             await _share(store, table)  # so this attempt conflicts, and the next one follows the new definition
     tag = tag_beside(table.keys.prefix + record_ids[0])  # in the shard of the fence, which the commit needs anyway
     open_notes = tx._layers.state(_OpenNotes)
-    for mark, reading in others.items():
-        prefix = table.keys.notes(reading.notes)
+    for mark, transform in others.items():
+        prefix = table.keys.notes(transform.notes)
         key, noted = open_notes.get(prefix, (b"", []))
         if key and len(noted) + len(record_ids) <= NOTE_RECORDS:
             noted += record_ids
@@ -91,19 +91,19 @@ async def _may_note(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
 
 
 async def _share(store: AsyncRawStore, table: TableSchema[Any]) -> None:
-    """Have the programs with other readings check for notes from now on."""
+    """Have the programs with other transforms check for notes from now on."""
     while True:
         copy = await read_copy(store, table)
-        others = table.other_readings(copy.definition)
+        others = table.other_transforms(copy.definition)
         shared = {mark: replace(each, state="shared") for mark, each in others.items() if each.state == "alone"}
         if not shared:
             return
-        await replace_readings(store, table, copy, shared)
+        await replace_transforms(store, table, copy, shared)
 
 
 async def _forget(store: AsyncRawStore, table: TableSchema[Any], mark: str) -> None:
-    """Remove a reading. If a program still has it, that compares all records again."""
-    await replace_readings(store, table, await read_copy(store, table), {mark: None})
+    """Remove a transform. If a program still has it, that compares all records again."""
+    await replace_transforms(store, table, await read_copy(store, table), {mark: None})
     await delete_unused_notes(store, table)
 
 
@@ -116,21 +116,21 @@ async def delete_unused_notes(store: AsyncRawStore, table: TableSchema[Any]) -> 
         if prefix is None:  # a key of another program
             start = keys[0] + b"\0"
             continue
-        readings = (await read_copy(store, table)).definition.history.readings  # after the note, so no older than it
-        if prefix not in [table.keys.notes(each.notes) for each in readings.values()]:
+        transforms = (await read_copy(store, table)).definition.history.readings  # after the note, so no older than it
+        if prefix not in [table.keys.notes(each.notes) for each in transforms.values()]:
             await store.delete_range(prefix=prefix)
         start = next_prefix(prefix) or b""
 
 
 async def note_misreads(
-    store: AsyncRawStore, table: TableSchema[Any], reading: KnownReading, record_ids: Iterable[bytes]
+    store: AsyncRawStore, table: TableSchema[Any], transform: FieldTransform, record_ids: Iterable[bytes]
 ) -> None:
-    """Name the records that a comparison has found misread, for all programs with its reading."""
+    """Name the records that a comparison has found misread, for all programs with its transform."""
     value = b"\n".join(record_ids)
-    # Programs that compare at the same time write the same note. It is never a SAMPLE: it shows a reading in use.
+    # Programs that compare at the same time write the same note. It is never a SAMPLE: it shows a transform in use.
     name = b"ff" + blake2b(value, digest_size=NAME_BYTES - 1).hexdigest().encode()
     with bookkeeping():
-        await store.put(table.keys.notes(reading.notes) + name + tag_beside(name), value)
+        await store.put(table.keys.notes(transform.notes) + name + tag_beside(name), value)
 
 
 async def compare_noted(
@@ -138,14 +138,14 @@ async def compare_noted(
     table: TableSchema[Any],
     name: str,
     index: IndexDefinition,
-    reading: KnownReading,
+    transform: FieldTransform,
     known: Misreads,
 ) -> bool:
     """Compare the records of new notes with an index, and remember the misread ones. Returns whether any note was new.
 
     The note of a misread record stays, for the other programs.
     """
-    notes = await feed_of(store, known, table.keys.notes(reading.notes)).new_notes(store)
+    notes = await feed_of(store, known, table.keys.notes(transform.notes)).new_notes(store)
     note_of = {record_id: key for key, value in notes for record_id in value.split(b"\n")}
     keys = table.records_among(table.keys.prefix + record_id for record_id in sorted(note_of))
     found = []

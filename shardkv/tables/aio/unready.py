@@ -152,7 +152,7 @@ def _values_of(
 ) -> set[bytes]:
     """Return the positions of a record's unique values, both as it is stored and as the program reads it."""
     positions = {*table.keys.positions_if_any(name, index, record_id, data)}
-    if data is not None and table.reading_mark(name, index):
+    if data is not None and table.transform_mark(name, index):
         with suppress(InvalidRecord):
             positions |= table.positions_of(name, table.decode(data, record_id), record_id) or set()
     return {position for position in positions if is_exclusive(index, position)}

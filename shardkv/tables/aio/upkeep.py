@@ -97,7 +97,7 @@ class AsyncTableUpkeep:
         store = self._store
         table = self._table
         declared = table.index(name)
-        if name not in (await read_copy(store, table)).definition.indexes and table.reading_mark(name, declared):
+        if name not in (await read_copy(store, table)).definition.indexes and table.transform_mark(name, declared):
             # Before the index is stored, because from then on it refuses the puts that it would miss.
             async for misreads, records in compare_records(store, table, name, declared, lease.renew):
                 for _, record_id, _ in misreads:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.blocking import RawReader, RawStore
-from shardkv.tables.blocking.definitions import DefinitionCopy, new_reading, read_copy, replace_readings
+from shardkv.tables.blocking.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
 from shardkv.tables.blocking.notes import compare_noted, note_misreads
 from shardkv.tables.checks import misread, misread_positions
 from shardkv.tables.definition import IndexDefinition
@@ -25,19 +25,19 @@ OnStep = Callable[[], None]
 
 
 class _Known(dict[tuple[str, str], Misreads]):
-    """By table and reading."""
+    """By table and transform."""
 
 
 def misreads_of(store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> Misreads:
     """Return what a client has found out about a stored index that the program declares."""
     known = store._layers.state(_Known)
-    key = table.name, table.reading_mark(name, index) or ""
+    key = table.name, table.transform_mark(name, index) or ""
     return known.get(key) or known.setdefault(key, Misreads())
 
 
 def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
     """Return whether the client knows all misread records of a declared index, for as long as the copy is current."""
-    mark = table.reading_mark(name, copy.definition.indexes[name])
+    mark = table.transform_mark(name, copy.definition.indexes[name])
     return mark is None or mark in copy.agreed
 
 
@@ -45,8 +45,8 @@ def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) 
     """Return whether `require_agreement` would compare all records, and not just the noted ones."""
     if is_checked(table, name, copy):
         return False
-    reading = copy.definition.history.readings.get(table.reading_mark(name, copy.definition.indexes[name]) or "")
-    return reading is None or reading.state == "comparing"
+    transform = copy.definition.history.readings.get(table.transform_mark(name, copy.definition.indexes[name]) or "")
+    return transform is None or transform.state == "comparing"
 
 
 def require_agreement(
@@ -60,16 +60,16 @@ def require_agreement(
     if is_checked(table, name, copy) or not copy.version:
         return True
     index = copy.definition.indexes[name]
-    mark = table.reading_mark(name, index) or ""
+    mark = table.transform_mark(name, index) or ""
     known = misreads_of(store, table, name, index)
-    reading = copy.definition.history.readings.get(mark)
+    transform = copy.definition.history.readings.get(mark)
     try:
-        if reading is None or (reading.state == "comparing" and reading.notes not in known.unrecorded):
+        if transform is None or (transform.state == "comparing" and transform.notes not in known.unrecorded):
             _record_agreement(store, table, name, index, mark, on_step)
             return False
-        had_notes = compare_noted(store, table, name, index, reading, known)
+        had_notes = compare_noted(store, table, name, index, transform, known)
     except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
-        notes = "" if reading is None else reading.notes
+        notes = "" if transform is None else transform.notes
         if notes not in known.unrecorded:
             with suppress(AuthError):
                 for misreads, _ in compare_records(store, table, name, index, on_step):
@@ -78,11 +78,11 @@ def require_agreement(
         if isinstance(error, AuthError):
             copy.agreed.add(mark)  # with the next definition, another program may have requested notes for it
         return True
-    if reading.state == "alone":  # so no further note can come
+    if transform.state == "alone":  # so no further note can come
         copy.agreed.add(mark)
-    elif reading.state == "shared" and _is_quiet(known, had_notes=had_notes):
+    elif transform.state == "shared" and _is_quiet(known, had_notes=had_notes):
         with suppress(ShardKVError):  # this only saves later checks
-            replace_readings(store, table, copy, {mark: replace(reading, state="alone")})
+            replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
             read_copy(store, table)
             return False
     return True
@@ -131,23 +131,23 @@ def _is_quiet(known: Misreads, *, had_notes: bool) -> bool:
 def _record_agreement(
     store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, mark: str, on_step: OnStep | None
 ) -> None:
-    """Add a reading to the definition, compare all records, and record that, unless another program has."""
+    """Add a transform to the definition, compare all records, and record that, unless another program has."""
     compared = None
     while (copy := read_copy(store, table)).version:
-        reading = copy.definition.history.readings.get(mark)
-        if reading is None:  # first, so that the writes behind the comparison leave notes
-            replace_readings(store, table, copy, {mark: new_reading("comparing")})
-        elif reading.state != "comparing":
+        transform = copy.definition.history.readings.get(mark)
+        if transform is None:  # first, so that the writes behind the comparison leave notes
+            replace_transforms(store, table, copy, {mark: new_transform("comparing")})
+        elif transform.state != "comparing":
             return
-        elif reading == compared:
-            replace_readings(store, table, copy, {mark: replace(reading, state="alone")})
+        elif transform == compared:
+            replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
         else:
             for misreads, _ in compare_records(store, table, name, index, on_step):
                 if misreads:
-                    note_misreads(store, table, reading, dict.fromkeys(each.record_id for each in misreads))
-                # Writers remove a reading whose notes pile up.
-                compare_noted(store, table, name, index, reading, misreads_of(store, table, name, index))
-            compared = reading
+                    note_misreads(store, table, transform, dict.fromkeys(each.record_id for each in misreads))
+                # Writers remove a transform whose notes pile up.
+                compare_noted(store, table, name, index, transform, misreads_of(store, table, name, index))
+            compared = transform
 
 
 def compare_records(

@@ -16,7 +16,7 @@ from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.contexts import bookkeeping
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
 from shardkv.tables.fences import all_fences, fence_beside
-from shardkv.tables.history import KnownReading, ReadingState
+from shardkv.tables.history import FieldTransform, TransformState
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.write_plan import WritePlan, plan_writes
 from shardkv.write_batch import WriteBatch
@@ -42,7 +42,7 @@ class DefinitionCopy(NamedTuple):
     """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
     the one that it has used."""
     agreed: set[str]
-    """The marks of the readings that are alone and whose last notes are compared, or that a client may not check."""
+    """The marks of the transforms that are alone and whose last notes are compared, or that a client may not check."""
     plans: WeakKeyDictionary[TableSchema[Any], WritePlan]
 
     def plan_for(self, table: TableSchema[Any]) -> WritePlan:
@@ -154,8 +154,8 @@ def stored_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
             table.paths, table.forms, table.exact_forms
         )
         if copy.definition is table.declared:  # the table has no record that the type could misread
-            marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
-            history = history.with_readings({mark: new_reading("alone") for mark in marks if mark})
+            marks = [table.transform_mark(name, index) for name, index in table.declared.indexes.items()]
+            history = history.with_transforms({mark: new_transform("alone") for mark in marks if mark})
         definition = replace(copy.definition, history=history)
         try:
             replace_definition(store, table, copy, definition)
@@ -176,12 +176,12 @@ def replace_definition(
 ) -> None:
     """Store the first definition, or one with another history, unless the stored one has changed since `copy`.
 
-    Other programs must learn of a new history only if it changes the readings, or how an indexed field is read.
+    Other programs must learn of a new history only if it changes the transforms, or how an indexed field is read.
     """
     key = table.keys.definition
-    has_same_readings = definition.history.readings == copy.definition.history.readings
+    has_same_transforms = definition.history.readings == copy.definition.history.readings
     with suppress(ConditionFailed), bookkeeping():
-        if copy.version and has_same_readings and definition.indexed_fields() == copy.definition.indexed_fields():
+        if copy.version and has_same_transforms and definition.indexed_fields() == copy.definition.indexed_fields():
             store.put(key, encode_definition(definition), if_version=copy.version)
             return
         batch = WriteBatch()
@@ -190,16 +190,16 @@ def replace_definition(
         store.write(batch, if_versions={key: copy.version}, atomic=True)
 
 
-def new_reading(state: ReadingState) -> KnownReading:
-    return KnownReading(os.urandom(STAMP_BYTES).hex(), state)
+def new_transform(state: TransformState) -> FieldTransform:
+    return FieldTransform(os.urandom(STAMP_BYTES).hex(), state)
 
 
-def replace_readings(
-    store: RawStore, table: TableSchema[Any], copy: DefinitionCopy, changes: Mapping[str, KnownReading | None]
+def replace_transforms(
+    store: RawStore, table: TableSchema[Any], copy: DefinitionCopy, changes: Mapping[str, FieldTransform | None]
 ) -> None:
-    """Change or remove some readings, unless the definition has changed since `copy`, or is not stored."""
+    """Change or remove some transforms, unless the definition has changed since `copy`, or is not stored."""
     if copy.version:
-        history = copy.definition.history.with_readings(changes)
+        history = copy.definition.history.with_transforms(changes)
         # Format 1 has no stamp, so a state that returns would otherwise look as if it had never changed.
         revision = copy.definition.revision + 1
         replace_definition(store, table, copy, replace(copy.definition, history=history, revision=revision))

@@ -18,7 +18,7 @@ SCANS_AFTER_REFUSAL = 100
 
 
 class TableNoteFeed:
-    """The notes of one reading, which start with `prefix`. Threads or tasks can share it."""
+    """The notes of one transform, which start with `prefix`. Threads or tasks can share it."""
 
     def __init__(self, known: Misreads, prefix: bytes, owner: object) -> None:
         self.prefix = prefix
@@ -100,7 +100,7 @@ class TableNoteFeed:
 
 
 class _Feeds(dict[Misreads, TableNoteFeed]):
-    """Those of a client, by what it knows of their readings."""
+    """Those of a client, by what it knows of their transforms."""
 
 
 def feed_of(store: RawStore, known: Misreads, prefix: bytes) -> TableNoteFeed:

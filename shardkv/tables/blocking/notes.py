@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.contexts import bookkeeping
-from shardkv.tables.blocking.definitions import DefinitionCopy, read_copy, replace_readings
+from shardkv.tables.blocking.definitions import DefinitionCopy, read_copy, replace_transforms
 from shardkv.tables.blocking.note_feed import feed_of
 from shardkv.tables.checks import misread_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import tag_beside
-from shardkv.tables.history import KnownReading
+from shardkv.tables.history import FieldTransform
 from shardkv.tables.misreads import Misread, Misreads
 from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
@@ -28,7 +28,7 @@ NAME_BYTES = 8
 SAMPLE = b"00"
 """One name in 256 starts with this. The writer of such a note counts the others like it."""
 SAMPLES_MAX = 40
-"""About 10,000 notes. If that many are left, their reading has probably gone with its programs."""
+"""About 10,000 notes. If that many are left, their transform has probably gone with its programs."""
 
 
 class _MayNote(dict[str, bool]):
@@ -36,24 +36,24 @@ class _MayNote(dict[str, bool]):
 
 
 class _OpenNotes(dict[bytes, tuple[bytes, list[bytes]]]):
-    """By the prefix of a reading: the key and the ids of an attempt's last note. Each note uses up one of its keys."""
+    """By the prefix of a transform: the key and the ids of an attempt's last note. Each note uses up one of its keys."""
 
 
 def note_records(
     tx: RawTransaction, table: TableSchema[Any], copy: DefinitionCopy, record_ids: Sequence[bytes]
 ) -> None:
-    """Name the records that a transaction stores, for each reading that this program does not have."""
+    """Name the records that a transaction stores, for each transform that this program does not have."""
     store = tx._store
-    others = table.other_readings(copy.definition)
+    others = table.other_transforms(copy.definition)
     if not others or not _may_note(store, table):
         return
     with suppress(AuthError):
-        if any(reading.state == "alone" for reading in others.values()):
+        if any(transform.state == "alone" for transform in others.values()):
             _share(store, table)  # so this attempt conflicts, and the next one follows the new definition
     tag = tag_beside(table.keys.prefix + record_ids[0])  # in the shard of the fence, which the commit needs anyway
     open_notes = tx._layers.state(_OpenNotes)
-    for mark, reading in others.items():
-        prefix = table.keys.notes(reading.notes)
+    for mark, transform in others.items():
+        prefix = table.keys.notes(transform.notes)
         key, noted = open_notes.get(prefix, (b"", []))
         if key and len(noted) + len(record_ids) <= NOTE_RECORDS:
             noted += record_ids
@@ -84,19 +84,19 @@ def _may_note(store: RawStore, table: TableSchema[Any]) -> bool:
 
 
 def _share(store: RawStore, table: TableSchema[Any]) -> None:
-    """Have the programs with other readings check for notes from now on."""
+    """Have the programs with other transforms check for notes from now on."""
     while True:
         copy = read_copy(store, table)
-        others = table.other_readings(copy.definition)
+        others = table.other_transforms(copy.definition)
         shared = {mark: replace(each, state="shared") for mark, each in others.items() if each.state == "alone"}
         if not shared:
             return
-        replace_readings(store, table, copy, shared)
+        replace_transforms(store, table, copy, shared)
 
 
 def _forget(store: RawStore, table: TableSchema[Any], mark: str) -> None:
-    """Remove a reading. If a program still has it, that compares all records again."""
-    replace_readings(store, table, read_copy(store, table), {mark: None})
+    """Remove a transform. If a program still has it, that compares all records again."""
+    replace_transforms(store, table, read_copy(store, table), {mark: None})
     delete_unused_notes(store, table)
 
 
@@ -109,19 +109,21 @@ def delete_unused_notes(store: RawStore, table: TableSchema[Any]) -> None:
         if prefix is None:  # a key of another program
             start = keys[0] + b"\0"
             continue
-        readings = (read_copy(store, table)).definition.history.readings  # after the note, so no older than it
-        if prefix not in [table.keys.notes(each.notes) for each in readings.values()]:
+        transforms = (read_copy(store, table)).definition.history.readings  # after the note, so no older than it
+        if prefix not in [table.keys.notes(each.notes) for each in transforms.values()]:
             store.delete_range(prefix=prefix)
         start = next_prefix(prefix) or b""
 
 
-def note_misreads(store: RawStore, table: TableSchema[Any], reading: KnownReading, record_ids: Iterable[bytes]) -> None:
-    """Name the records that a comparison has found misread, for all programs with its reading."""
+def note_misreads(
+    store: RawStore, table: TableSchema[Any], transform: FieldTransform, record_ids: Iterable[bytes]
+) -> None:
+    """Name the records that a comparison has found misread, for all programs with its transform."""
     value = b"\n".join(record_ids)
-    # Programs that compare at the same time write the same note. It is never a SAMPLE: it shows a reading in use.
+    # Programs that compare at the same time write the same note. It is never a SAMPLE: it shows a transform in use.
     name = b"ff" + blake2b(value, digest_size=NAME_BYTES - 1).hexdigest().encode()
     with bookkeeping():
-        store.put(table.keys.notes(reading.notes) + name + tag_beside(name), value)
+        store.put(table.keys.notes(transform.notes) + name + tag_beside(name), value)
 
 
 def compare_noted(
@@ -129,14 +131,14 @@ def compare_noted(
     table: TableSchema[Any],
     name: str,
     index: IndexDefinition,
-    reading: KnownReading,
+    transform: FieldTransform,
     known: Misreads,
 ) -> bool:
     """Compare the records of new notes with an index, and remember the misread ones. Returns whether any note was new.
 
     The note of a misread record stays, for the other programs.
     """
-    notes = feed_of(store, known, table.keys.notes(reading.notes)).new_notes(store)
+    notes = feed_of(store, known, table.keys.notes(transform.notes)).new_notes(store)
     note_of = {record_id: key for key, value in notes for record_id in value.split(b"\n")}
     keys = table.records_among(table.keys.prefix + record_id for record_id in sorted(note_of))
     found = []

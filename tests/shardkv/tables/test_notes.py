@@ -90,7 +90,7 @@ def test_a_write_behind_the_comparison_is_noticed(engine, monkeypatch):
         open_table(engine, Validated, **UNIQUE).index("email").get("ann@x")
 
 
-def test_a_reading_whose_notes_pile_up_is_removed_and_compared_again(deploy, monkeypatch):
+def test_a_transform_whose_notes_pile_up_is_removed_and_compared_again(deploy, monkeypatch):
     db, old, new = deploy
     monkeypatch.setattr(notes, "SAMPLE", b"")
     monkeypatch.setattr(notes, "SAMPLES_MAX", 2)

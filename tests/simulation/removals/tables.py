@@ -66,5 +66,9 @@ TABLE_REMOVALS = {
     ),
     "table/note": (DEPLOYED, "hides a record", (notes.note_records, "if not others or", "if True or")),
     "table/note-shared": (DEPLOYED, "hides a record", (notes.note_records, "await _share(store, table)", "pass")),
-    "table/reading": (VALIDATED, "hides a record", (agreement.is_checked, "return mark is None or", "return True or")),
+    "table/transform": (
+        VALIDATED,
+        "hides a record",
+        (agreement.is_checked, "return mark is None or", "return True or"),
+    ),
 }

@@ -1,7 +1,7 @@
 """Finds what can make a type read a field as something other than its JSON: aliases, validators, computed defaults.
 
-Index entries come from the JSON. A type with such a *reading* of an indexed field must be compared with all records
-once, and again when the reading changes (TABLES.md: reading). A false alarm only costs that comparison. Pure.
+Index entries come from the JSON. A type with such a *transform* of an indexed field must be compared with all records
+once, and again when the transform changes (TABLES.md: transform). A false alarm only costs that comparison. Pure.
 """
 
 import typing
@@ -17,7 +17,7 @@ _TEXT_OPTIONS = ("to_lower", "to_upper", "strip_whitespace")
 _HOOKS = ("__post_init__", "model_post_init")
 
 
-def reading_of(record_type: Any, field: DeclaredField) -> list[str]:
+def transforms_of(record_type: Any, field: DeclaredField) -> list[str]:
     """Return a description of all that may change the value of a field when it is read; empty if there is nothing."""
     found = [f"alias {alias}" for alias in field.aliases]
     if field.is_computed:
@@ -48,7 +48,7 @@ def choices_of(record_type: Any, field: DeclaredField) -> tuple[str | int, ...]:
         elif option is not NoneType:
             return ()
     values = [getattr(each, "value", each) for each in values if each is not None]
-    is_converted = hasattr(record_type, "model_fields") and reading_of(record_type, field._replace(aliases=()))
+    is_converted = hasattr(record_type, "model_fields") and transforms_of(record_type, field._replace(aliases=()))
     return () if is_converted or not {*map(type, values)} <= {str, int} else tuple(values)
 
 
