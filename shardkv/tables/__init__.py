@@ -21,7 +21,7 @@ Without I/O:
     write_plan        what a stored definition means for the writes of a declaration
     kept_fields       decides which unknown fields a put keeps
     queries           the range of a query, and its page tokens
-    misreads          a client's memory of the records that it reads differently than an index
+    index_mismatches  a client's memory of the records that it reads differently than an index
     reports           what `verify` and long operations report
 
 With I/O, in `aio`; `python -m tests.make_client` generates their twins in `blocking`:

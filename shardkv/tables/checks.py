@@ -60,7 +60,7 @@ def check_record(
         entries |= {entry: name for entry in wanted if len(entry) <= key_bytes_max}
         is_declared = record is not None and table.declares(name, index)
         if is_declared and table.positions_of(name, record, record_id) != {*positions}:
-            faults.append(RecordFault("misread", misread(table, name, record_id, data)))
+            faults.append(RecordFault("misread", mismatch_error(table, name, record_id, data)))
     return entries, faults
 
 
@@ -76,12 +76,14 @@ def _unindexable(
     table: TableSchema[Any], name: str, index: IndexDefinition, record: object, record_id: bytes, data: bytes
 ) -> RecordFault:
     if record is not None and table.declares(name, index) and table.positions_of(name, record, record_id):
-        return RecordFault("misread", misread(table, name, record_id, data))  # such as a number that is read as text
+        return RecordFault(
+            "misread", mismatch_error(table, name, record_id, data)
+        )  # such as a number that is read as text
     problem = f"has a value that the index {name} cannot hold"
     return RecordFault("invalid", table.invalid(record_id, data, problem, FIX_AND_RESUME))
 
 
-def misread_positions(
+def mismatch_positions(
     table: TableSchema[Any], name: str, index: IndexDefinition, record_id: bytes, data: bytes | None
 ) -> set[bytes]:
     """Return the positions that a record has either as it is stored or as the program reads it, but not both ways."""
@@ -92,7 +94,7 @@ def misread_positions(
     return set() if read is None else read ^ {*table.keys.positions_if_any(name, index, record_id, data)}
 
 
-def misread(table: TableSchema[Any], name: str, record_id: bytes, data: bytes) -> InvalidRecord:
+def mismatch_error(table: TableSchema[Any], name: str, record_id: bytes, data: bytes) -> InvalidRecord:
     error = table.invalid(
         record_id,
         data,

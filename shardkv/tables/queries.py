@@ -134,12 +134,12 @@ QueryBatch = tuple[list[FoundRecord], TableQuery | None]
 """The records of some keys, and the rest of their query, if any."""
 
 
-def with_misreads(batch: QueryBatch, misreads: list[FoundRecord], query: TableQuery, count: int) -> QueryBatch:
-    """Add the first `count` misread records of a query to its first batch. It ends where either of the two does."""
+def with_mismatches(batch: QueryBatch, mismatches: list[FoundRecord], query: TableQuery, count: int) -> QueryBatch:
+    """Add the first `count` mismatched records of a query to its first batch. It ends where either of the two does."""
     found, rest = batch
-    if len(misreads) >= count and not (rest and rest.covers(misreads[-1].position)):
-        rest = query.after(misreads[-1].position)
-    distinct = {each[:2]: each for each in misreads + found if not (rest and rest.covers(each.position))}
+    if len(mismatches) >= count and not (rest and rest.covers(mismatches[-1].position)):
+        rest = query.after(mismatches[-1].position)
+    distinct = {each[:2]: each for each in mismatches + found if not (rest and rest.covers(each.position))}
     return sorted(distinct.values(), key=attrgetter("position"), reverse=query.reverse), rest
 
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from shardkv.errors import ShardKVError
 from shardkv.layers.aio import AsyncRawClient, AsyncRawStore
-from shardkv.tables.misreads import Misreads
+from shardkv.tables.index_mismatches import IndexMismatches
 
 WATCH_NOTES_MIN = 256
 """Listing fewer notes costs too little to be worth a watch."""
@@ -24,7 +24,7 @@ SCANS_AFTER_REFUSAL = 100
 class AsyncTableNoteFeed:
     """The notes of one transform, which start with `prefix`. Threads or tasks can share it."""
 
-    def __init__(self, known: Misreads, prefix: bytes, owner: object) -> None:
+    def __init__(self, known: IndexMismatches, prefix: bytes, owner: object) -> None:
         self.prefix = prefix
         self.owner = owner
         self._known = known
@@ -103,11 +103,11 @@ class AsyncTableNoteFeed:
         return bool(watch.is_caught_up)
 
 
-class _Feeds(dict[Misreads, AsyncTableNoteFeed]):
+class _Feeds(dict[IndexMismatches, AsyncTableNoteFeed]):
     """Those of a client, by what it knows of their transforms."""
 
 
-def feed_of(store: AsyncRawStore, known: Misreads, prefix: bytes) -> AsyncTableNoteFeed:
+def feed_of(store: AsyncRawStore, known: IndexMismatches, prefix: bytes) -> AsyncTableNoteFeed:
     """A forked child, or another event loop, gets a feed of its own."""
     owner: object = os.getpid()
     owner = owner, asyncio.get_running_loop()  # asyncio only

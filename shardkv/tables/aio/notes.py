@@ -4,7 +4,7 @@ A writer cannot run the validators of other programs. So it names its records in
 and those programs compare just these records before they rely on an index.
 
 Invariants: a note commits with its records, and is never changed. It is deleted only after none of its records was
-found misread, or after its transform has left the definition.
+found mismatched, or after its transform has left the definition.
 """
 
 import os
@@ -20,11 +20,11 @@ from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import bookkeeping
 from shardkv.tables.aio.definitions import DefinitionCopy, read_copy, replace_transforms
 from shardkv.tables.aio.note_feed import feed_of
-from shardkv.tables.checks import misread_positions
+from shardkv.tables.checks import mismatch_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import tag_beside
 from shardkv.tables.history import FieldTransform
-from shardkv.tables.misreads import Misread, Misreads
+from shardkv.tables.index_mismatches import IndexMismatch, IndexMismatches
 from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
 from shardkv.write_batch import WriteBatch
@@ -122,10 +122,10 @@ async def delete_unused_notes(store: AsyncRawStore, table: TableSchema[Any]) -> 
         start = next_prefix(prefix) or b""
 
 
-async def note_misreads(
+async def note_mismatches(
     store: AsyncRawStore, table: TableSchema[Any], transform: FieldTransform, record_ids: Iterable[bytes]
 ) -> None:
-    """Name the records that a comparison has found misread, for all programs with its transform."""
+    """Name the records that a comparison has found mismatched, for all programs with its transform."""
     value = b"\n".join(record_ids)
     # Programs that compare at the same time write the same note. It is never a SAMPLE: it shows a transform in use.
     name = b"ff" + blake2b(value, digest_size=NAME_BYTES - 1).hexdigest().encode()
@@ -139,11 +139,11 @@ async def compare_noted(
     name: str,
     index: IndexDefinition,
     transform: FieldTransform,
-    known: Misreads,
+    known: IndexMismatches,
 ) -> bool:
-    """Compare the records of new notes with an index, and remember the misread ones. Returns whether any note was new.
+    """Compare the records of new notes with an index, and remember the mismatched ones. Returns whether any note was new.
 
-    The note of a misread record stays, for the other programs.
+    The note of a mismatched record stays, for the other programs.
     """
     notes = await feed_of(store, known, table.keys.notes(transform.notes)).new_notes(store)
     note_of = {record_id: key for key, value in notes for record_id in value.split(b"\n")}
@@ -152,11 +152,11 @@ async def compare_noted(
     for first in range(0, len(keys), RECORDS_PER_READ):
         for key, data in (await store.get_many(keys[first : first + RECORDS_PER_READ])).items():
             record_id = key.removeprefix(table.keys.prefix)
-            positions = misread_positions(table, name, index, record_id, data)
-            found += [Misread(position, record_id, note_of[record_id]) for position in positions]
+            positions = mismatch_positions(table, name, index, record_id, data)
+            found += [IndexMismatch(position, record_id, note_of[record_id]) for position in positions]
     known.add(found)
-    misread_ids = {each.record_id for each in found}
-    settled = [key for key, value in notes if misread_ids.isdisjoint(value.split(b"\n"))]
+    mismatched_ids = {each.record_id for each in found}
+    settled = [key for key, value in notes if mismatched_ids.isdisjoint(value.split(b"\n"))]
     known.compared_notes.update(key for key, _ in notes)
     known.new_notes.difference_update(key for key, _ in notes)
     if settled:

@@ -28,7 +28,7 @@ from shardkv.tables.aio.leases import AsyncTableLease
 from shardkv.tables.aio.notes import delete_unused_notes
 from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.aio.writes import other_holder
-from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, misread
+from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, mismatch_error
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress, TableProgress
@@ -99,9 +99,9 @@ class AsyncTableUpkeep:
         declared = table.index(name)
         if name not in (await read_copy(store, table)).definition.indexes and table.transform_mark(name, declared):
             # Before the index is stored, because from then on it refuses the puts that it would miss.
-            async for misreads, records in compare_records(store, table, name, declared, lease.renew):
-                for _, record_id, _ in misreads:
-                    raise misread(table, name, record_id, records[record_id])
+            async for mismatches, records in compare_records(store, table, name, declared, lease.renew):
+                for _, record_id, _ in mismatches:
+                    raise mismatch_error(table, name, record_id, records[record_id])
         index = await store.transact(self._start_adding, name)
         if index.state == "building":
             position = await store.get(self._keys.progress(name))

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.blocking import RawReader, RawStore
 from shardkv.tables.blocking.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
-from shardkv.tables.blocking.notes import compare_noted, note_misreads
-from shardkv.tables.checks import misread, misread_positions
+from shardkv.tables.blocking.notes import compare_noted, note_mismatches
+from shardkv.tables.checks import mismatch_error, mismatch_positions
 from shardkv.tables.definition import IndexDefinition
-from shardkv.tables.misreads import Misread, Misreads
+from shardkv.tables.index_mismatches import IndexMismatch, IndexMismatches
 from shardkv.tables.queries import FoundRecord, TableQuery
 from shardkv.tables.schema import TableSchema
 
@@ -24,19 +24,19 @@ as the two changes of the fences if it is wrong."""
 OnStep = Callable[[], None]
 
 
-class _Known(dict[tuple[str, str], Misreads]):
+class _Known(dict[tuple[str, str], IndexMismatches]):
     """By table and transform."""
 
 
-def misreads_of(store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> Misreads:
+def mismatches_of(store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> IndexMismatches:
     """Return what a client has found out about a stored index that the program declares."""
     known = store._layers.state(_Known)
     key = table.name, table.transform_mark(name, index) or ""
-    return known.get(key) or known.setdefault(key, Misreads())
+    return known.get(key) or known.setdefault(key, IndexMismatches())
 
 
 def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether the client knows all misread records of a declared index, for as long as the copy is current."""
+    """Return whether the client knows all mismatched records of a declared index, for as long as the copy is current."""
     mark = table.transform_mark(name, copy.definition.indexes[name])
     return mark is None or mark in copy.agreed
 
@@ -52,7 +52,7 @@ def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) 
 def require_agreement(
     store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy, on_step: OnStep | None = None
 ) -> bool:
-    """Find the records that the program reads differently than a stored index that it declares, for `misread_in`.
+    """Find the records that the program reads differently than a stored index that it declares, for `mismatches_in`.
 
     The check holds if a guard of the copy is unchanged afterwards. Returns False if that is known not to be so: the
     caller then needs a new copy, and must call this again.
@@ -61,7 +61,7 @@ def require_agreement(
         return True
     index = copy.definition.indexes[name]
     mark = table.transform_mark(name, index) or ""
-    known = misreads_of(store, table, name, index)
+    known = mismatches_of(store, table, name, index)
     transform = copy.definition.history.readings.get(mark)
     try:
         if transform is None or (transform.state == "comparing" and transform.notes not in known.unrecorded):
@@ -72,8 +72,8 @@ def require_agreement(
         notes = "" if transform is None else transform.notes
         if notes not in known.unrecorded:
             with suppress(AuthError):
-                for misreads, _ in compare_records(store, table, name, index, on_step):
-                    known.add(misreads)
+                for mismatches, _ in compare_records(store, table, name, index, on_step):
+                    known.add(mismatches)
             known.unrecorded.add(notes)
         if isinstance(error, AuthError):
             copy.agreed.add(mark)  # with the next definition, another program may have requested notes for it
@@ -88,7 +88,7 @@ def require_agreement(
     return True
 
 
-def misread_in(
+def mismatches_in(
     reader: RawReader,
     store: RawStore,
     table: TableSchema[Any],
@@ -97,20 +97,22 @@ def misread_in(
     query: TableQuery,
     count: int,
 ) -> list[FoundRecord]:
-    """Return the first misread records of a query, each with its error: at least `count`, or else all.
+    """Return the first mismatched records of a query, each with its error: at least `count`, or else all.
 
     It makes a request only if the client has found one there. Call it before reading the entries, so that these have
     any record that was repaired.
     """
-    known = misreads_of(store, table, name, index)
+    known = mismatches_of(store, table, name, index)
     found: dict[tuple[bytes, bytes], FoundRecord] = {}
     step = count
     while known.found and len(found) < count and (suspects := known.first_in(query, step)):
         rows = reader.get_many([table.keys.prefix + each.record_id for each in suspects])
         for position, record_id, _ in suspects:
             data = rows[table.keys.prefix + record_id]
-            if data is not None and position in misread_positions(table, name, index, record_id, data):
-                found[position, record_id] = FoundRecord(position, record_id, misread(table, name, record_id, data))
+            if data is not None and position in mismatch_positions(table, name, index, record_id, data):
+                found[position, record_id] = FoundRecord(
+                    position, record_id, mismatch_error(table, name, record_id, data)
+                )
         if reader is store:  # a transaction may see a repair that never commits
             known.discard(each for each in suspects if each[:2] not in found)
         query = query.after(suspects[-1].position)
@@ -118,7 +120,7 @@ def misread_in(
     return [*found.values()]
 
 
-def _is_quiet(known: Misreads, *, had_notes: bool) -> bool:
+def _is_quiet(known: IndexMismatches, *, had_notes: bool) -> bool:
     """Count a check, and return whether enough in a row have found no note."""
     known.quiet_checks = 0 if had_notes else known.quiet_checks + 1
     if known.quiet_checks < QUIET_CHECKS * 2**known.quiet_periods:  # a rare writer causes few changes of the fences
@@ -142,27 +144,27 @@ def _record_agreement(
         elif transform == compared:
             replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
         else:
-            for misreads, _ in compare_records(store, table, name, index, on_step):
-                if misreads:
-                    note_misreads(store, table, transform, dict.fromkeys(each.record_id for each in misreads))
+            for mismatches, _ in compare_records(store, table, name, index, on_step):
+                if mismatches:
+                    note_mismatches(store, table, transform, dict.fromkeys(each.record_id for each in mismatches))
                 # Writers remove a transform whose notes pile up.
-                compare_noted(store, table, name, index, transform, misreads_of(store, table, name, index))
+                compare_noted(store, table, name, index, transform, mismatches_of(store, table, name, index))
             compared = transform
 
 
 def compare_records(
     store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, on_step: OnStep | None
-) -> Iterator[tuple[list[Misread], dict[bytes, bytes]]]:
+) -> Iterator[tuple[list[IndexMismatch], dict[bytes, bytes]]]:
     """Compare all records with an index, in steps. Yields the findings of each step, and its records by their ids."""
     position, stop = table.keys.records
     while rows := list(store.scan(position, stop, limit=CHECK_ROWS)):
         records = {record_id: data for key, data in rows if (record_id := table.id_in(key)) is not None}
-        misreads = [
-            Misread(at, record_id, note=b"")
+        mismatches = [
+            IndexMismatch(at, record_id, note=b"")
             for record_id, data in records.items()
-            for at in misread_positions(table, name, index, record_id, data)
+            for at in mismatch_positions(table, name, index, record_id, data)
         ]
-        yield misreads, records
+        yield mismatches, records
         position = rows[-1][0] + b"\0"
         if on_step is not None:
             on_step()

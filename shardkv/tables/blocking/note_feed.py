@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from shardkv.errors import ShardKVError
 from shardkv.layers.blocking import RawClient, RawStore
-from shardkv.tables.misreads import Misreads
+from shardkv.tables.index_mismatches import IndexMismatches
 
 WATCH_NOTES_MIN = 256
 """Listing fewer notes costs too little to be worth a watch."""
@@ -20,7 +20,7 @@ SCANS_AFTER_REFUSAL = 100
 class TableNoteFeed:
     """The notes of one transform, which start with `prefix`. Threads or tasks can share it."""
 
-    def __init__(self, known: Misreads, prefix: bytes, owner: object) -> None:
+    def __init__(self, known: IndexMismatches, prefix: bytes, owner: object) -> None:
         self.prefix = prefix
         self.owner = owner
         self._known = known
@@ -99,11 +99,11 @@ class TableNoteFeed:
         return bool(watch.is_caught_up)
 
 
-class _Feeds(dict[Misreads, TableNoteFeed]):
+class _Feeds(dict[IndexMismatches, TableNoteFeed]):
     """Those of a client, by what it knows of their transforms."""
 
 
-def feed_of(store: RawStore, known: Misreads, prefix: bytes) -> TableNoteFeed:
+def feed_of(store: RawStore, known: IndexMismatches, prefix: bytes) -> TableNoteFeed:
     """A forked child, or another event loop, gets a feed of its own."""
     owner: object = os.getpid()
     feeds = store._layers.state(_Feeds)

@@ -23,7 +23,7 @@ from shardkv.tables.blocking.leases import TableLease
 from shardkv.tables.blocking.notes import delete_unused_notes
 from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.blocking.writes import other_holder
-from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, misread
+from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, mismatch_error
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress, TableProgress
@@ -94,9 +94,9 @@ class TableUpkeep:
         declared = table.index(name)
         if name not in (read_copy(store, table)).definition.indexes and table.transform_mark(name, declared):
             # Before the index is stored, because from then on it refuses the puts that it would miss.
-            for misreads, records in compare_records(store, table, name, declared, lease.renew):
-                for _, record_id, _ in misreads:
-                    raise misread(table, name, record_id, records[record_id])
+            for mismatches, records in compare_records(store, table, name, declared, lease.renew):
+                for _, record_id, _ in mismatches:
+                    raise mismatch_error(table, name, record_id, records[record_id])
         index = store.transact(self._start_adding, name)
         if index.state == "building":
             position = store.get(self._keys.progress(name))

@@ -235,7 +235,7 @@ class OldUser(BaseModel):
 
 
 @pytest.mark.parametrize("kind", [Validated, Annotation, Configured, PostInit, Aliased, OwnInit])
-def test_a_new_validator_fails_the_calls_for_misread_records_until_they_are_migrated(engine, kind):
+def test_a_new_validator_fails_the_calls_for_mismatched_records_until_they_are_migrated(engine, kind):
     emails = ["bob@x", "Ann@x", "Cy@x"]
     open_table(engine, User, **UNIQUE).put_many(User(id=number, email=each) for number, each in enumerate(emails))
     users = open_table(engine, kind, **UNIQUE)

@@ -43,7 +43,7 @@ def calls(twin, monkeypatch):
 
 @pytest.fixture
 def deploy(options, form, calls):
-    """A client, the table of an old program, and that of a new one which has compared four notes of misread records."""
+    """A client, the table of an old program, and that of a new one which has compared four notes of mismatched records."""
     with clients_in(form) as connect:
         db = connect(**options, timeout=60)
         old, new = open_table(db, User, **UNIQUE), open_table(connect(**options, timeout=60), Validated, **UNIQUE)

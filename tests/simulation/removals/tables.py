@@ -52,7 +52,7 @@ TABLE_REMOVALS = {
     "table/upgrade": (UPGRADED, "index", (upgrade.upgrade_table, "await transact_in_parts(store, ", "(")),
     "table/sweep": (OLD_ADDED, "by_rank has stale", (HistoryWrite._build, "await store.transact(check_entries, ", "(")),
     "table/unknown-fields": (MIGRATED, "wrong records", (writes._with_unknown_fields, "if not unknown:", "if True:")),
-    "table/misread": (DEPLOYED, "hides a record", (notes.compare_noted, "known.add(found)", "pass")),
+    "table/mismatch": (DEPLOYED, "hides a record", (notes.compare_noted, "known.add(found)", "pass")),
     "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),
     "table/former-name": (
         "field_of_a_unique_index_is_renamed",

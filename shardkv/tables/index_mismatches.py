@@ -1,4 +1,4 @@
-"""What a client remembers of the records that it reads with other values than an index has (TABLES.md: misread)."""
+"""What a client remembers of the records that it reads with other values than an index has (TABLES.md: mismatch)."""
 
 from bisect import bisect_left
 from collections import Counter
@@ -9,7 +9,7 @@ from typing import NamedTuple
 from shardkv.tables.queries import TableQuery
 
 
-class Misread(NamedTuple):
+class IndexMismatch(NamedTuple):
     position: bytes
     """Only the stored values of the record lead there, or only those that the type reads."""
     record_id: bytes
@@ -17,11 +17,11 @@ class Misread(NamedTuple):
     """The key of the note that named it. So a task that finds a record repaired cannot undo a newer finding."""
 
 
-class Misreads:
+class IndexMismatches:
     """The findings for one transform. They may be outdated, so a caller compares their records again. Thread-safe."""
 
     def __init__(self) -> None:
-        self.found: list[Misread] = []
+        self.found: list[IndexMismatch] = []
         """Sorted."""
         self.compared_notes = set[bytes]()
         """The notes that are still stored, but need no second comparison."""
@@ -35,17 +35,17 @@ class Misreads:
         self._found_by_note = Counter[bytes]()
         self._lock = Lock()
 
-    def add(self, misreads: list[Misread]) -> None:
-        if misreads:
+    def add(self, mismatches: list[IndexMismatch]) -> None:
+        if mismatches:
             with self._lock:
-                self.found += misreads
+                self.found += mismatches
                 self.found.sort()
-                self._found_by_note.update(each.note for each in misreads)
+                self._found_by_note.update(each.note for each in mismatches)
 
-    def discard(self, misreads: Iterable[Misread]) -> None:
+    def discard(self, mismatches: Iterable[IndexMismatch]) -> None:
         """Forget repaired records. Once a note has no finding left, the next check compares it, and can delete it."""
         with self._lock:
-            for each in misreads:
+            for each in mismatches:
                 at = bisect_left(self.found, each)
                 if self.found[at : at + 1] == [each]:
                     del self.found[at]
@@ -55,7 +55,7 @@ class Misreads:
                         if each.note:
                             self.new_notes.add(each.note)
 
-    def first_in(self, query: TableQuery, count: int) -> list[Misread]:
+    def first_in(self, query: TableQuery, count: int) -> list[IndexMismatch]:
         """Return the first `count` findings in the order of a query, and any others at the position of the last."""
         with self._lock:
             low, high = self._place(query.start), self._place(query.stop)

@@ -63,7 +63,7 @@ def test_a_repair_or_a_delete_ends_the_errors(engine, users):
     users.put(Validated(id=4, email="bob@x"))
 
 
-def test_the_note_of_a_misread_record_stays_until_it_is_migrated(engine, users):
+def test_the_note_of_a_mismatched_record_stays_until_it_is_migrated(engine, users):
     users.add_indexes()
     assert engine.count(prefix="t:!note") == 2
     users.migrate()
@@ -80,7 +80,7 @@ def test_a_repair_does_not_make_a_client_compare_the_other_records_of_its_note_a
     open_table(engine, User, **UNIQUE).put_many([User(id=1, email="Ann@x"), User(id=2, email="Bob@x")])
     new.add_indexes()
     new.update(1)
-    monkeypatch.setattr(notes, "misread_positions", None)
+    monkeypatch.setattr(notes, "mismatch_positions", None)
     assert new.index("email").count("ann@x") == new.index("email").count("ann@x") == 1
 
 
@@ -106,7 +106,7 @@ def test_pages_of_any_size_have_each_record_or_its_error_in_its_place(engine, re
     open_table(engine, User, indexes={"any": "email"}).load(User(id=each, email=emails[each]) for each in emails)
     users = open_table(engine, Validated, indexes={"any": "email"})
     users.add_indexes()
-    for number in rng.sample([*emails], 15):  # the client still remembers these as misread
+    for number in rng.sample([*emails], 15):  # the client still remembers these as mismatched
         emails[number] = users.update(number).email
     order = sorted(emails, key=lambda number: (emails[number].lower(), number), reverse=reverse)
     for limit in (1, 2, 7, 50):
@@ -122,7 +122,7 @@ def test_pages_of_any_size_have_each_record_or_its_error_in_its_place(engine, re
     assert outcomes(users.index("any").scan, start="a", reverse=reverse) == expected
 
 
-def test_another_client_learns_of_a_misread_record_without_a_comparison(options, monkeypatch):
+def test_another_client_learns_of_a_mismatched_record_without_a_comparison(options, monkeypatch):
     with Client(**options, timeout=60) as first, Client(**options, timeout=60) as second:
         open_table(first, User, **UNIQUE).put_many([User(id=1, email="Ann@x"), User(id=2, email="bob@x")])
         assert open_table(first, Validated, **UNIQUE).index("email").get("bob@x")
@@ -147,7 +147,7 @@ def test_a_reader_that_cannot_delete_notes_compares_each_once(engine, monkeypatc
         open_table(engine, User, **UNIQUE).put(User(id=number, email=f"{number}@x"))
     refuse_writes(monkeypatch, AuthError)
     assert new.index("email").get("1@x") and engine.count(prefix="t:!note") == 5
-    monkeypatch.setattr(notes, "misread_positions", None)
+    monkeypatch.setattr(notes, "mismatch_positions", None)
     assert new.index("email").get("1@x")
 
 
