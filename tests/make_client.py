@@ -48,7 +48,7 @@ TWINS = (
     "queues/blocking/unique.py",
     "queues/blocking/waiting.py",
     "queues/blocking/worker.py",
-    "tables/blocking/agreement.py",
+    "tables/blocking/index_validation.py",
     "tables/blocking/audit.py",
     "tables/blocking/bulk.py",
     "tables/blocking/client.py",

@@ -28,7 +28,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
 
     definitions       a client's copy of the stored definition
     notes             name the records that another program must compare; `note_feed` finds the new ones
-    agreement         finds the records that this program reads differently than an index has them
+    index_validation  finds the records that this program reads differently than an index has them
     zones             keeps times with and without a zone apart
     unready           keeps duplicates out of a unique index that is not ready
     writes            a put, update or delete, with its index entries

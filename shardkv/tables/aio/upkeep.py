@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
-from shardkv.tables.aio.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.aio.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
 from shardkv.tables.aio.definitions import (
     FOREIGN_KEYS_MAX,
@@ -24,6 +23,7 @@ from shardkv.tables.aio.definitions import (
     read_copy,
     stored_copy,
 )
+from shardkv.tables.aio.index_validation import compare_records, needs_all_records, validate_index
 from shardkv.tables.aio.leases import AsyncTableLease
 from shardkv.tables.aio.notes import delete_unused_notes
 from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
@@ -64,7 +64,7 @@ class AsyncTableUpkeep:
             if self._progress is not None:
                 self._progress(TableProgress("waiting", int(time.monotonic() - started_at), 0))
             await asyncio.sleep(POLL_INTERVAL_S)
-        await require_agreement(self._store, self._table, name, copy)  # only the noted records are left
+        await validate_index(self._store, self._table, name, copy)  # only the noted records are left
         return None
 
     def _is_added(self, name: str, copy: DefinitionCopy) -> bool:
@@ -122,7 +122,7 @@ class AsyncTableUpkeep:
                     await lease.renew()
             await store.transact(self._finish_adding, name, index)
         while name in (copy := await read_copy(store, table)).definition.indexes:
-            if await require_agreement(store, table, name, copy, lease.renew):
+            if await validate_index(store, table, name, copy, lease.renew):
                 break
 
     async def _start_adding(self, tx: AsyncRawTransaction, name: str) -> IndexDefinition:

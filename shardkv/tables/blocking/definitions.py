@@ -41,7 +41,7 @@ class DefinitionCopy(NamedTuple):
     guards: dict[bytes, tuple[int, float]]
     """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
     the one that it has used."""
-    agreed: set[str]
+    validated: set[str]
     """The marks of the transforms that are alone and whose last notes are compared, or that a client may not check."""
     plans: WeakKeyDictionary[TableSchema[Any], WritePlan]
 

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch
 from shardkv.layers.blocking import RawStore, RawTransaction
-from shardkv.tables.blocking.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.blocking.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
 from shardkv.tables.blocking.definitions import (
     FOREIGN_KEYS_MAX,
@@ -19,6 +18,7 @@ from shardkv.tables.blocking.definitions import (
     read_copy,
     stored_copy,
 )
+from shardkv.tables.blocking.index_validation import compare_records, needs_all_records, validate_index
 from shardkv.tables.blocking.leases import TableLease
 from shardkv.tables.blocking.notes import delete_unused_notes
 from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
@@ -59,7 +59,7 @@ class TableUpkeep:
             if self._progress is not None:
                 self._progress(TableProgress("waiting", int(time.monotonic() - started_at), 0))
             time.sleep(POLL_INTERVAL_S)
-        require_agreement(self._store, self._table, name, copy)  # only the noted records are left
+        validate_index(self._store, self._table, name, copy)  # only the noted records are left
         return None
 
     def _is_added(self, name: str, copy: DefinitionCopy) -> bool:
@@ -117,7 +117,7 @@ class TableUpkeep:
                     lease.renew()
             store.transact(self._finish_adding, name, index)
         while name in (copy := read_copy(store, table)).definition.indexes:
-            if require_agreement(store, table, name, copy, lease.renew):
+            if validate_index(store, table, name, copy, lease.renew):
                 break
 
     def _start_adding(self, tx: RawTransaction, name: str) -> IndexDefinition:

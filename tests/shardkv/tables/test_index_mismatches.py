@@ -5,7 +5,7 @@ import random
 import pytest
 
 from shardkv import AuthError, Client, InvalidRecord, KeyspaceFull, Table, UniqueViolation
-from shardkv.tables.blocking import agreement, notes
+from shardkv.tables.blocking import index_validation, notes
 from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
@@ -126,7 +126,7 @@ def test_another_client_learns_of_a_mismatched_record_without_a_comparison(optio
     with Client(**options, timeout=60) as first, Client(**options, timeout=60) as second:
         open_table(first, User, **UNIQUE).put_many([User(id=1, email="Ann@x"), User(id=2, email="bob@x")])
         assert open_table(first, Validated, **UNIQUE).index("email").get("bob@x")
-        monkeypatch.setattr(agreement, "compare_records", None)
+        monkeypatch.setattr(index_validation, "compare_records", None)
         with pytest.raises(InvalidRecord):
             open_table(second, Validated, **UNIQUE).index("email").get("ann@x")
 
@@ -160,7 +160,7 @@ def test_a_reader_whose_bookkeeping_is_refused_compares_all_records_once(engine,
     with monkeypatch.context() as patch:
         refuse_writes(patch, error)
         assert by_email.get("bob@x")
-        patch.setattr(agreement, "compare_records", None)
+        patch.setattr(index_validation, "compare_records", None)
         with pytest.raises(InvalidRecord):
             by_email.get("ann@x")
     if error is KeyspaceFull:  # with room, it requests notes after all

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from shardkv import Client, DiskFull, InvalidRecord, Table, UniqueViolation
-from shardkv.tables.blocking import agreement, notes
+from shardkv.tables.blocking import index_validation, notes
 from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 from tests.worlds.table_formats import empty_format_1
@@ -52,7 +52,7 @@ def test_a_value_that_old_code_stores_after_the_comparison_is_not_hidden(deploy)
 
 def test_values_that_agree_cause_no_refusal_no_rescan_and_one_change_of_the_definition(deploy, monkeypatch):
     db, old, new = deploy
-    monkeypatch.setattr(agreement, "compare_records", None)
+    monkeypatch.setattr(index_validation, "compare_records", None)
     versions = set()
     for number in range(2, 6):
         old.put(User(id=number, email=f"{number}@x"))
@@ -64,13 +64,13 @@ def test_values_that_agree_cause_no_refusal_no_rescan_and_one_change_of_the_defi
 
 def test_readers_stop_checking_when_old_code_has_stopped_and_notice_its_return(deploy, monkeypatch):
     db, old, new = deploy
-    monkeypatch.setattr(agreement, "QUIET_CHECKS", 2)
+    monkeypatch.setattr(index_validation, "QUIET_CHECKS", 2)
     old.put(User(id=2, email="cy@x"))
     assert new.index("email").get("cy@x") and states(db) == ["shared", "shared"]
     assert new.index("email").get("cy@x") and new.index("email").get("cy@x")
     assert states(db) == ["alone", "shared"]
     with monkeypatch.context() as patch:
-        patch.setattr(agreement, "compare_noted", None)
+        patch.setattr(index_validation, "compare_noted", None)
         assert new.index("email").get("cy@x")
     old.update(2, email="Cy@x")
     with pytest.raises(InvalidRecord):
@@ -79,13 +79,13 @@ def test_readers_stop_checking_when_old_code_has_stopped_and_notice_its_return(d
 
 @pytest.mark.blocking_only
 def test_a_write_behind_the_comparison_is_noticed(engine, monkeypatch):
-    def write_behind(*arguments, compare=agreement.compare_records):
+    def write_behind(*arguments, compare=index_validation.compare_records):
         yield from compare(*arguments)
         old.put(User(id=0, email="Ann@x"))
 
     old = open_table(engine, User, **UNIQUE)
     old.put(User(id=1, email="bob@x"))
-    monkeypatch.setattr(agreement, "compare_records", write_behind)
+    monkeypatch.setattr(index_validation, "compare_records", write_behind)
     with pytest.raises(InvalidRecord, match="t:a0#"):
         open_table(engine, Validated, **UNIQUE).index("email").get("ann@x")
 
@@ -135,13 +135,13 @@ def test_a_transaction_is_the_first_to_read_several_indexes(options):
 def after_the_next_check(monkeypatch, action):
     """Stand for a program that freezes just after it has looked for notes."""
 
-    def check_and_act(*arguments, check=agreement.compare_noted):
-        monkeypatch.setattr(agreement, "compare_noted", check)
+    def check_and_act(*arguments, check=index_validation.compare_noted):
+        monkeypatch.setattr(index_validation, "compare_noted", check)
         had_notes = check(*arguments)
         action()
         return had_notes
 
-    monkeypatch.setattr(agreement, "compare_noted", check_and_act)
+    monkeypatch.setattr(index_validation, "compare_noted", check_and_act)
 
 
 def in_another_thread(function):
@@ -169,7 +169,7 @@ def test_a_reader_of_format_1_notices_that_a_state_has_changed_and_returned(opti
         assert idle.index("email").count() == 0
         old.put(User(id=1, email="bob@x"))
         assert busy.index("email").count() == 1
-        monkeypatch.setattr(agreement, "_is_quiet", lambda *arguments, had_notes: not had_notes)
+        monkeypatch.setattr(index_validation, "_is_quiet", lambda *arguments, had_notes: not had_notes)
         after_the_next_check(monkeypatch, lambda: old.put(User(id=2, email="Ann@x")))
         for table in busy, idle:
             with pytest.raises(InvalidRecord):

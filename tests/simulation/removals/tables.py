@@ -1,6 +1,6 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables.aio import agreement, bulk, definitions, inserts, note_feed, notes, upgrade, writes
+from shardkv.tables.aio import bulk, definitions, index_validation, inserts, note_feed, notes, upgrade, writes
 from shardkv.tables.aio.entries import AsyncTableEntries as Entries
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as HistoryWrite
 from shardkv_node.reads.index_lookups import IndexLookupReader
@@ -69,6 +69,6 @@ TABLE_REMOVALS = {
     "table/transform": (
         VALIDATED,
         "hides a record",
-        (agreement.is_checked, "return mark is None or", "return True or"),
+        (index_validation.is_checked, "return mark is None or", "return True or"),
     ),
 }

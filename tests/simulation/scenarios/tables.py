@@ -13,7 +13,7 @@ from shardkv import AsyncClient, Client, InvalidRecord, Table, TableMismatch, Un
 from shardkv.control.shards import replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.status import kind_notes
-from shardkv.tables.aio import agreement, note_feed
+from shardkv.tables.aio import index_validation, note_feed
 from shardkv.tables.aio.inserts import NEW_RECORDS_MIN
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.programs import Program
@@ -397,7 +397,7 @@ def validator_is_deployed_while_older_code_writes():
     async def script(users, table):
         for _ in range(8):
             await users.deploy_a_validator()
-            for _ in range(rng.choice([0, 0, 0, agreement.QUIET_CHECKS + 1])):
+            for _ in range(rng.choice([0, 0, 0, index_validation.QUIET_CHECKS + 1])):
                 await users.programs[2].db.table(users.lowered).index("by_state").page("none")
             await asyncio.sleep(rng.uniform(0, 0.2))
 

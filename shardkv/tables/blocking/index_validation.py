@@ -1,21 +1,15 @@
-"""Finds the records that this program reads with other values than an index has, before it relies on that index.
+"""Generated from tables/aio/index_validation.py by `python -m tests.make_client`: change that file."""
 
-Most types read their indexed fields just as they are stored, and need no check. Any other transform is compared with
-all records once, and the definition then remembers it for all programs. After that, only the records that programs with
-other transforms store are compared (TABLES.md: transform, note, mismatch). Readers never rewrite a record: they may
-lack the right, and their validators may destroy values.
-"""
-
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
 from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
-from shardkv.layers.aio import AsyncRawReader, AsyncRawStore
-from shardkv.tables.aio.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
-from shardkv.tables.aio.notes import compare_noted, note_mismatches
+from shardkv.layers.blocking import RawReader, RawStore
+from shardkv.tables.blocking.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
+from shardkv.tables.blocking.notes import compare_noted, note_mismatches
 from shardkv.tables.checks import mismatch_error, mismatch_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.index_mismatches import IndexMismatch, IndexMismatches
@@ -27,14 +21,14 @@ QUIET_CHECKS = 100
 """After this many checks without a note, a client assumes that the other writers have stopped. They cost about as much
 as the two changes of the fences if it is wrong."""
 
-OnStep = Callable[[], Awaitable[None]]
+OnStep = Callable[[], None]
 
 
 class _Known(dict[tuple[str, str], IndexMismatches]):
     """By table and transform."""
 
 
-def mismatches_of(store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> IndexMismatches:
+def mismatches_of(store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition) -> IndexMismatches:
     """Return what a client has found out about a stored index that the program declares."""
     known = store._layers.state(_Known)
     key = table.name, table.transform_mark(name, index) or ""
@@ -44,19 +38,19 @@ def mismatches_of(store: AsyncRawStore, table: TableSchema[Any], name: str, inde
 def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
     """Return whether the client knows all mismatched records of a declared index, for as long as the copy is current."""
     mark = table.transform_mark(name, copy.definition.indexes[name])
-    return mark is None or mark in copy.agreed
+    return mark is None or mark in copy.validated
 
 
 def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether `require_agreement` would compare all records, and not just the noted ones."""
+    """Return whether `validate_index` would compare all records, and not just the noted ones."""
     if is_checked(table, name, copy):
         return False
     transform = copy.definition.history.readings.get(table.transform_mark(name, copy.definition.indexes[name]) or "")
     return transform is None or transform.state == "comparing"
 
 
-async def require_agreement(
-    store: AsyncRawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy, on_step: OnStep | None = None
+def validate_index(
+    store: RawStore, table: TableSchema[Any], name: str, copy: DefinitionCopy, on_step: OnStep | None = None
 ) -> bool:
     """Find the records that the program reads differently than a stored index that it declares, for `mismatches_in`.
 
@@ -71,32 +65,32 @@ async def require_agreement(
     transform = copy.definition.history.readings.get(mark)
     try:
         if transform is None or (transform.state == "comparing" and transform.notes not in known.unrecorded):
-            await _record_agreement(store, table, name, index, mark, on_step)
+            _record_validation(store, table, name, index, mark, on_step)
             return False
-        had_notes = await compare_noted(store, table, name, index, transform, known)
+        had_notes = compare_noted(store, table, name, index, transform, known)
     except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
         notes = "" if transform is None else transform.notes
         if notes not in known.unrecorded:
             with suppress(AuthError):
-                async for mismatches, _ in compare_records(store, table, name, index, on_step):
+                for mismatches, _ in compare_records(store, table, name, index, on_step):
                     known.add(mismatches)
             known.unrecorded.add(notes)
         if isinstance(error, AuthError):
-            copy.agreed.add(mark)  # with the next definition, another program may have requested notes for it
+            copy.validated.add(mark)  # with the next definition, another program may have requested notes for it
         return True
     if transform.state == "alone":  # so no further note can come
-        copy.agreed.add(mark)
+        copy.validated.add(mark)
     elif transform.state == "shared" and _is_quiet(known, had_notes=had_notes):
         with suppress(ShardKVError):  # this only saves later checks
-            await replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
-            await read_copy(store, table)
+            replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
+            read_copy(store, table)
             return False
     return True
 
 
-async def mismatches_in(
-    reader: AsyncRawReader,
-    store: AsyncRawStore,
+def mismatches_in(
+    reader: RawReader,
+    store: RawStore,
     table: TableSchema[Any],
     name: str,
     index: IndexDefinition,
@@ -112,7 +106,7 @@ async def mismatches_in(
     found: dict[tuple[bytes, bytes], FoundRecord] = {}
     step = count
     while known.found and len(found) < count and (suspects := known.first_in(query, step)):
-        rows = await reader.get_many([table.keys.prefix + each.record_id for each in suspects])
+        rows = reader.get_many([table.keys.prefix + each.record_id for each in suspects])
         for position, record_id, _ in suspects:
             data = rows[table.keys.prefix + record_id]
             if data is not None and position in mismatch_positions(table, name, index, record_id, data):
@@ -136,34 +130,34 @@ def _is_quiet(known: IndexMismatches, *, had_notes: bool) -> bool:
     return True
 
 
-async def _record_agreement(
-    store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition, mark: str, on_step: OnStep | None
+def _record_validation(
+    store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, mark: str, on_step: OnStep | None
 ) -> None:
     """Add a transform to the definition, compare all records, and record that, unless another program has."""
     compared = None
-    while (copy := await read_copy(store, table)).version:
+    while (copy := read_copy(store, table)).version:
         transform = copy.definition.history.readings.get(mark)
         if transform is None:  # first, so that the writes behind the comparison leave notes
-            await replace_transforms(store, table, copy, {mark: new_transform("comparing")})
+            replace_transforms(store, table, copy, {mark: new_transform("comparing")})
         elif transform.state != "comparing":
             return
         elif transform == compared:
-            await replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
+            replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
         else:
-            async for mismatches, _ in compare_records(store, table, name, index, on_step):
+            for mismatches, _ in compare_records(store, table, name, index, on_step):
                 if mismatches:
-                    await note_mismatches(store, table, transform, dict.fromkeys(each.record_id for each in mismatches))
+                    note_mismatches(store, table, transform, dict.fromkeys(each.record_id for each in mismatches))
                 # Writers remove a transform whose notes pile up.
-                await compare_noted(store, table, name, index, transform, mismatches_of(store, table, name, index))
+                compare_noted(store, table, name, index, transform, mismatches_of(store, table, name, index))
             compared = transform
 
 
-async def compare_records(
-    store: AsyncRawStore, table: TableSchema[Any], name: str, index: IndexDefinition, on_step: OnStep | None
-) -> AsyncIterator[tuple[list[IndexMismatch], dict[bytes, bytes]]]:
+def compare_records(
+    store: RawStore, table: TableSchema[Any], name: str, index: IndexDefinition, on_step: OnStep | None
+) -> Iterator[tuple[list[IndexMismatch], dict[bytes, bytes]]]:
     """Compare all records with an index, in steps. Yields the findings of each step, and its records by their ids."""
     position, stop = table.keys.records
-    while rows := [row async for row in store.scan(position, stop, limit=CHECK_ROWS)]:
+    while rows := list(store.scan(position, stop, limit=CHECK_ROWS)):
         records = {record_id: data for key, data in rows if (record_id := table.id_in(key)) is not None}
         mismatches = [
             IndexMismatch(at, record_id, note=b"")
@@ -173,4 +167,4 @@ async def compare_records(
         yield mismatches, records
         position = rows[-1][0] + b"\0"
         if on_step is not None:
-            await on_step()
+            on_step()
