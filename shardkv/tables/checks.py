@@ -76,9 +76,8 @@ def _unindexable(
     table: TableSchema[Any], name: str, index: IndexDefinition, record: object, record_id: bytes, data: bytes
 ) -> RecordFault:
     if record is not None and table.declares(name, index) and table.positions_of(name, record, record_id):
-        return RecordFault(
-            "misread", mismatch_error(table, name, record_id, data)
-        )  # such as a number that is read as text
+        # For example, a number is read as text.
+        return RecordFault("misread", mismatch_error(table, name, record_id, data))
     problem = f"has a value that the index {name} cannot hold"
     return RecordFault("invalid", table.invalid(record_id, data, problem, FIX_AND_RESUME))
 

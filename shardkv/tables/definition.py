@@ -43,7 +43,7 @@ decode_document = msgspec.json.Decoder(dict[str, Any]).decode
 """Naming the type in each call would cost more than decoding a small record."""
 
 _PROGRESS = re.compile(rb"!(progress\.|builder\.|migration\.~?)[\w./-]{1,100}")
-_NOTE = re.compile(rb"([\da-f]{16})~[\da-f]{16}\{\d+\}")
+_PENDING_KEY = re.compile(rb"([\da-f]{16})~[\da-f]{16}\{\d+\}")
 
 
 class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -280,9 +280,9 @@ class TableKeys:
         self.records = (self.prefix + END.encode(), f"{name};".encode())
         """The range of all records. No part of their keys is None, so none starts with "!"."""
         self.entries = (self.prefix + b"!", self.prefix + b'"')
-        """The range of all index entries, the definition, the fences, the notes and the progress keys."""
-        self.all_notes = self.prefix + b"!note~"
-        """What all notes start with. The name of an index has no "~"."""
+        """The range of all index entries, the definition, the fences, the pending validations and the progress keys."""
+        self.all_pending = self.prefix + b"!note~"
+        """What all pending validations start with. The name of an index has no "~"."""
 
     def index_prefix(self, index: str) -> bytes:
         return self.prefix + f"!{index}:".encode()
@@ -305,14 +305,14 @@ class TableKeys:
         own = [key.removeprefix(start).decode() for key in keys if key.startswith(start) and self.is_progress(key)]
         return [name for name in own if not name.startswith("~")]
 
-    def notes(self, text: str) -> bytes:
-        """Return what the notes of one transform start with."""
-        return self.all_notes + f"{text}~".encode()
+    def pending(self, text: str) -> bytes:
+        """Return what the pending validations of one transform start with."""
+        return self.all_pending + f"{text}~".encode()
 
-    def notes_with(self, key: bytes) -> bytes | None:
-        """Return `notes` for the transform of a key that starts with `all_notes`; None if it is no note."""
-        found = _NOTE.fullmatch(key, len(self.all_notes))
-        return None if found is None else self.notes(found[1].decode())
+    def pending_with(self, key: bytes) -> bytes | None:
+        """Return `pending` for the transform of a key that starts with `all_pending`. None: it is a foreign key."""
+        found = _PENDING_KEY.fullmatch(key, len(self.all_pending))
+        return None if found is None else self.pending(found[1].decode())
 
     def is_progress(self, key: bytes) -> bool:
         """Return whether a key in the range `entries` is one of `progress`, `builder` or `migration`."""

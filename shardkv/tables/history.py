@@ -17,7 +17,7 @@ TRANSFORMS_MAX = 100
 """Forgetting a transform only means that it is compared again."""
 
 TransformState = Literal["comparing", "shared", "alone"]
-"""Programs with other transforms leave notes. While a transform is alone, they must first change its state."""
+"""Programs with other transforms leave pending validations. While one is alone, they must first change its state."""
 
 
 class KnownField(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -37,7 +37,7 @@ class FieldTransform(msgspec.Struct, frozen=True):
     """A way to read the fields of an index, on which a program relies; see field_transforms.py."""
 
     notes: str
-    """The random text in the keys of its notes."""
+    """The random text in the keys of its pending validations. "notes" is their stored name."""
     state: TransformState
 
 

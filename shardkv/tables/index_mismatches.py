@@ -13,8 +13,8 @@ class IndexMismatch(NamedTuple):
     position: bytes
     """Only the stored values of the record lead there, or only those that the type reads."""
     record_id: bytes
-    note: bytes
-    """The key of the note that named it. So a task that finds a record repaired cannot undo a newer finding."""
+    pending_key: bytes
+    """The pending validation that named it. So a task that finds a record repaired cannot undo a newer finding."""
 
 
 class IndexMismatches:
@@ -23,16 +23,16 @@ class IndexMismatches:
     def __init__(self) -> None:
         self.found: list[IndexMismatch] = []
         """Sorted."""
-        self.compared_notes = set[bytes]()
-        """The notes that are still stored, but need no second comparison."""
-        self.new_notes = set[bytes]()
-        """The notes that the client knows of, and has yet to compare."""
+        self.compared_keys = set[bytes]()
+        """The pending validations that are still stored, but need no second comparison."""
+        self.new_keys = set[bytes]()
+        """The pending validations that the client knows of, and has yet to compare."""
         self.unrecorded = set[str]()
         """The NOTES of each transform for which the client has compared all records, but could not record that."""
         self.quiet_checks = 0
-        """The checks in a row that have found no new note."""
+        """The checks in a row that have found no new pending validation."""
         self.quiet_periods = 0
-        self._found_by_note = Counter[bytes]()
+        self._found_by_key = Counter[bytes]()
         self._lock = Lock()
 
     def add(self, mismatches: list[IndexMismatch]) -> None:
@@ -40,20 +40,20 @@ class IndexMismatches:
             with self._lock:
                 self.found += mismatches
                 self.found.sort()
-                self._found_by_note.update(each.note for each in mismatches)
+                self._found_by_key.update(each.pending_key for each in mismatches)
 
     def discard(self, mismatches: Iterable[IndexMismatch]) -> None:
-        """Forget repaired records. Once a note has no finding left, the next check compares it, and can delete it."""
+        """Forget repaired records. The next check compares a pending validation without findings, and can delete it."""
         with self._lock:
             for each in mismatches:
                 at = bisect_left(self.found, each)
                 if self.found[at : at + 1] == [each]:
                     del self.found[at]
-                    self._found_by_note[each.note] -= 1
-                    if not self._found_by_note[each.note]:
-                        self.compared_notes.discard(each.note)
-                        if each.note:
-                            self.new_notes.add(each.note)
+                    self._found_by_key[each.pending_key] -= 1
+                    if not self._found_by_key[each.pending_key]:
+                        self.compared_keys.discard(each.pending_key)
+                        if each.pending_key:
+                            self.new_keys.add(each.pending_key)
 
     def first_in(self, query: TableQuery, count: int) -> list[IndexMismatch]:
         """Return the first `count` findings in the order of a query, and any others at the position of the last."""

@@ -22,7 +22,7 @@ from shardkv.tables.schema import NAME, TableSchema
 from shardkv.wire.spans import Span, contains, overlap
 lazy from shardkv.tables.blocking.audit import check_entries, check_records, definition_in
 lazy from shardkv.tables.blocking.definitions import read_copy, replace_transforms
-lazy from shardkv.tables.blocking.notes import delete_unused_notes
+lazy from shardkv.tables.blocking.pending_validations import delete_unused_pending
 lazy from shardkv.tables.blocking.steps import STEP_KEYS, end_of, transact_in_parts
 lazy from shardkv.tables.untyped import UntypedTable
 
@@ -137,12 +137,12 @@ class TableOwner(KeyOwner):
         return [] if definition is None else check_records(tx, self._table, definition.maintained(), keys, repair=True)
 
     def _forget_transforms(self, db: RawStore) -> None:
-        """Plain writes leave no notes, so programs with validators must compare all records again."""
+        """Plain writes leave no pending validations, so programs with validators must compare all records again."""
         known = read_copy(db, self._table).definition.history.readings
         while marks := known.keys() & (copy := read_copy(db, self._table)).definition.history.readings.keys():
             replace_transforms(db, self._table, copy, dict.fromkeys(marks))
         if known:
-            delete_unused_notes(db, self._table)
+            delete_unused_pending(db, self._table)
 
 
 def named_migrations(scan: Callable[..., Iterable[tuple[bytes, bytes]]], name: str) -> dict[str, bool]:

@@ -119,7 +119,7 @@ def test_a_scan_follows_its_values_only_within_the_grants(world, follow):
             assert peer.denies(call(Op.SCAN, scan))
 
 
-def test_notes_need_no_right_that_readers_and_writers_of_records_lack(world):
+def test_validations_need_no_right_that_readers_and_writers_of_records_lack(world):
     logins = world.new_user("read", "write", prefix="noted:"), world.new_user("read", prefix="noted:")
     narrow = world.new_user("read", prefix="noted:")
     with world.admin() as admin:
@@ -139,7 +139,7 @@ def test_notes_need_no_right_that_readers_and_writers_of_records_lack(world):
 
 
 @pytest.mark.long
-def test_a_reader_that_cannot_request_notes_reads_them_once_another_program_has(world):
+def test_a_reader_that_cannot_request_validations_reads_them_once_another_program_has(world):
     logins = world.new_user("read", "write", prefix="late:"), world.new_user("read", prefix="late:")
     old, new = (Table("late", kind, key="id", **UNIQUE) for kind in (User, Validated))
     with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as reader:

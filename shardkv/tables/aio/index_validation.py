@@ -2,7 +2,7 @@
 
 Most types read their indexed fields just as they are stored, and need no check. Any other transform is compared with
 all records once, and the definition then remembers it for all programs. After that, only the records that programs with
-other transforms store are compared (TABLES.md: transform, note, mismatch). Readers never rewrite a record: they may
+other transforms store are compared (TABLES.md: transform, pending, mismatch). Readers never rewrite a record: they may
 lack the right, and their validators may destroy values.
 """
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.aio import AsyncRawReader, AsyncRawStore
 from shardkv.tables.aio.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
-from shardkv.tables.aio.notes import compare_noted, note_mismatches
+from shardkv.tables.aio.pending_validations import add_pending_mismatches, compare_pending
 from shardkv.tables.checks import mismatch_error, mismatch_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.index_mismatches import IndexMismatch, IndexMismatches
@@ -24,8 +24,8 @@ from shardkv.tables.schema import TableSchema
 
 CHECK_ROWS = 1000
 QUIET_CHECKS = 100
-"""After this many checks without a note, a client assumes that the other writers have stopped. They cost about as much
-as the two changes of the fences if it is wrong."""
+"""After this many checks without a pending validation, a client assumes that the other writers have stopped. They cost
+about as much as the two changes of the fences if it is wrong."""
 
 OnStep = Callable[[], Awaitable[None]]
 
@@ -42,13 +42,13 @@ def mismatches_of(store: AsyncRawStore, table: TableSchema[Any], name: str, inde
 
 
 def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether the client knows all mismatched records of a declared index, for as long as the copy is current."""
+    """Return whether the client knows all mismatched records of a declared index, as long as the copy is current."""
     mark = table.transform_mark(name, copy.definition.indexes[name])
     return mark is None or mark in copy.validated
 
 
 def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether `validate_index` would compare all records, and not just the noted ones."""
+    """Return whether `validate_index` would compare all records, and not just the pending ones."""
     if is_checked(table, name, copy):
         return False
     transform = copy.definition.history.readings.get(table.transform_mark(name, copy.definition.indexes[name]) or "")
@@ -73,20 +73,22 @@ async def validate_index(
         if transform is None or (transform.state == "comparing" and transform.notes not in known.unrecorded):
             await _record_validation(store, table, name, index, mark, on_step)
             return False
-        had_notes = await compare_noted(store, table, name, index, transform, known)
+        had_pending = await compare_pending(store, table, name, index, transform, known)
     except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
-        notes = "" if transform is None else transform.notes
-        if notes not in known.unrecorded:
+        transform_id = "" if transform is None else transform.notes
+        if transform_id not in known.unrecorded:
             with suppress(AuthError):
                 async for mismatches, _ in compare_records(store, table, name, index, on_step):
                     known.add(mismatches)
-            known.unrecorded.add(notes)
+            known.unrecorded.add(transform_id)
         if isinstance(error, AuthError):
-            copy.validated.add(mark)  # with the next definition, another program may have requested notes for it
+            copy.validated.add(
+                mark
+            )  # with the next definition, another program may have requested pending validations for it
         return True
-    if transform.state == "alone":  # so no further note can come
+    if transform.state == "alone":  # so no further pending validation can come
         copy.validated.add(mark)
-    elif transform.state == "shared" and _is_quiet(known, had_notes=had_notes):
+    elif transform.state == "shared" and _is_quiet(known, had_pending=had_pending):
         with suppress(ShardKVError):  # this only saves later checks
             await replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
             await read_copy(store, table)
@@ -126,9 +128,9 @@ async def mismatches_in(
     return [*found.values()]
 
 
-def _is_quiet(known: IndexMismatches, *, had_notes: bool) -> bool:
-    """Count a check, and return whether enough in a row have found no note."""
-    known.quiet_checks = 0 if had_notes else known.quiet_checks + 1
+def _is_quiet(known: IndexMismatches, *, had_pending: bool) -> bool:
+    """Count a check, and return whether enough in a row have found no pending validation."""
+    known.quiet_checks = 0 if had_pending else known.quiet_checks + 1
     if known.quiet_checks < QUIET_CHECKS * 2**known.quiet_periods:  # a rare writer causes few changes of the fences
         return False
     known.quiet_checks = 0
@@ -143,7 +145,7 @@ async def _record_validation(
     compared = None
     while (copy := await read_copy(store, table)).version:
         transform = copy.definition.history.readings.get(mark)
-        if transform is None:  # first, so that the writes behind the comparison leave notes
+        if transform is None:  # first, so that the writes behind the comparison leave pending validations
             await replace_transforms(store, table, copy, {mark: new_transform("comparing")})
         elif transform.state != "comparing":
             return
@@ -152,9 +154,11 @@ async def _record_validation(
         else:
             async for mismatches, _ in compare_records(store, table, name, index, on_step):
                 if mismatches:
-                    await note_mismatches(store, table, transform, dict.fromkeys(each.record_id for each in mismatches))
-                # Writers remove a transform whose notes pile up.
-                await compare_noted(store, table, name, index, transform, mismatches_of(store, table, name, index))
+                    await add_pending_mismatches(
+                        store, table, transform, dict.fromkeys(each.record_id for each in mismatches)
+                    )
+                # Writers remove a transform whose pending validations pile up.
+                await compare_pending(store, table, name, index, transform, mismatches_of(store, table, name, index))
             compared = transform
 
 
@@ -166,7 +170,7 @@ async def compare_records(
     while rows := [row async for row in store.scan(position, stop, limit=CHECK_ROWS)]:
         records = {record_id: data for key, data in rows if (record_id := table.id_in(key)) is not None}
         mismatches = [
-            IndexMismatch(at, record_id, note=b"")
+            IndexMismatch(at, record_id, pending_key=b"")
             for record_id, data in records.items()
             for at in mismatch_positions(table, name, index, record_id, data)
         ]

@@ -25,7 +25,7 @@ from shardkv.tables.aio.definitions import (
 )
 from shardkv.tables.aio.index_validation import compare_records, needs_all_records, validate_index
 from shardkv.tables.aio.leases import AsyncTableLease
-from shardkv.tables.aio.notes import delete_unused_notes
+from shardkv.tables.aio.pending_validations import delete_unused_pending
 from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.aio.writes import other_holder
 from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, mismatch_error
@@ -64,7 +64,7 @@ class AsyncTableUpkeep:
             if self._progress is not None:
                 self._progress(TableProgress("waiting", int(time.monotonic() - started_at), 0))
             await asyncio.sleep(POLL_INTERVAL_S)
-        await validate_index(self._store, self._table, name, copy)  # only the noted records are left
+        await validate_index(self._store, self._table, name, copy)  # only the pending records are left
         return None
 
     def _is_added(self, name: str, copy: DefinitionCopy) -> bool:
@@ -242,7 +242,7 @@ class AsyncTableUpkeep:
             log.warning("After the drop of the table %s, its migrations %s run again.", self._table.name, names)
         await self._refuse_drop_after_loss()  # one may have been accepted in the meantime
         await self._store.transact(self._delete_definition, progress_keys)
-        await delete_unused_notes(self._store, self._table)
+        await delete_unused_pending(self._store, self._table)
         await read_copy(self._store, self._table)
         return deleted
 

@@ -42,7 +42,7 @@ class DefinitionCopy(NamedTuple):
     """By key: a version that proves that the indexes are those of this copy, and when it was read. A conflict removes
     the one that it has used."""
     validated: set[str]
-    """The marks of the transforms that are alone and whose last notes are compared, or that a client may not check."""
+    """The marks of the transforms that are alone and have no validation pending, or that a client may not check."""
     plans: WeakKeyDictionary[TableSchema[Any], WritePlan]
 
     def plan_for(self, table: TableSchema[Any]) -> WritePlan:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.blocking import RawReader, RawStore
 from shardkv.tables.blocking.definitions import DefinitionCopy, new_transform, read_copy, replace_transforms
-from shardkv.tables.blocking.notes import compare_noted, note_mismatches
+from shardkv.tables.blocking.pending_validations import add_pending_mismatches, compare_pending
 from shardkv.tables.checks import mismatch_error, mismatch_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.index_mismatches import IndexMismatch, IndexMismatches
@@ -18,8 +18,8 @@ from shardkv.tables.schema import TableSchema
 
 CHECK_ROWS = 1000
 QUIET_CHECKS = 100
-"""After this many checks without a note, a client assumes that the other writers have stopped. They cost about as much
-as the two changes of the fences if it is wrong."""
+"""After this many checks without a pending validation, a client assumes that the other writers have stopped. They cost
+about as much as the two changes of the fences if it is wrong."""
 
 OnStep = Callable[[], None]
 
@@ -36,13 +36,13 @@ def mismatches_of(store: RawStore, table: TableSchema[Any], name: str, index: In
 
 
 def is_checked(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether the client knows all mismatched records of a declared index, for as long as the copy is current."""
+    """Return whether the client knows all mismatched records of a declared index, as long as the copy is current."""
     mark = table.transform_mark(name, copy.definition.indexes[name])
     return mark is None or mark in copy.validated
 
 
 def needs_all_records(table: TableSchema[Any], name: str, copy: DefinitionCopy) -> bool:
-    """Return whether `validate_index` would compare all records, and not just the noted ones."""
+    """Return whether `validate_index` would compare all records, and not just the pending ones."""
     if is_checked(table, name, copy):
         return False
     transform = copy.definition.history.readings.get(table.transform_mark(name, copy.definition.indexes[name]) or "")
@@ -67,20 +67,22 @@ def validate_index(
         if transform is None or (transform.state == "comparing" and transform.notes not in known.unrecorded):
             _record_validation(store, table, name, index, mark, on_step)
             return False
-        had_notes = compare_noted(store, table, name, index, transform, known)
+        had_pending = compare_pending(store, table, name, index, transform, known)
     except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
-        notes = "" if transform is None else transform.notes
-        if notes not in known.unrecorded:
+        transform_id = "" if transform is None else transform.notes
+        if transform_id not in known.unrecorded:
             with suppress(AuthError):
                 for mismatches, _ in compare_records(store, table, name, index, on_step):
                     known.add(mismatches)
-            known.unrecorded.add(notes)
+            known.unrecorded.add(transform_id)
         if isinstance(error, AuthError):
-            copy.validated.add(mark)  # with the next definition, another program may have requested notes for it
+            copy.validated.add(
+                mark
+            )  # with the next definition, another program may have requested pending validations for it
         return True
-    if transform.state == "alone":  # so no further note can come
+    if transform.state == "alone":  # so no further pending validation can come
         copy.validated.add(mark)
-    elif transform.state == "shared" and _is_quiet(known, had_notes=had_notes):
+    elif transform.state == "shared" and _is_quiet(known, had_pending=had_pending):
         with suppress(ShardKVError):  # this only saves later checks
             replace_transforms(store, table, copy, {mark: replace(transform, state="alone")})
             read_copy(store, table)
@@ -120,9 +122,9 @@ def mismatches_in(
     return [*found.values()]
 
 
-def _is_quiet(known: IndexMismatches, *, had_notes: bool) -> bool:
-    """Count a check, and return whether enough in a row have found no note."""
-    known.quiet_checks = 0 if had_notes else known.quiet_checks + 1
+def _is_quiet(known: IndexMismatches, *, had_pending: bool) -> bool:
+    """Count a check, and return whether enough in a row have found no pending validation."""
+    known.quiet_checks = 0 if had_pending else known.quiet_checks + 1
     if known.quiet_checks < QUIET_CHECKS * 2**known.quiet_periods:  # a rare writer causes few changes of the fences
         return False
     known.quiet_checks = 0
@@ -137,7 +139,7 @@ def _record_validation(
     compared = None
     while (copy := read_copy(store, table)).version:
         transform = copy.definition.history.readings.get(mark)
-        if transform is None:  # first, so that the writes behind the comparison leave notes
+        if transform is None:  # first, so that the writes behind the comparison leave pending validations
             replace_transforms(store, table, copy, {mark: new_transform("comparing")})
         elif transform.state != "comparing":
             return
@@ -146,9 +148,11 @@ def _record_validation(
         else:
             for mismatches, _ in compare_records(store, table, name, index, on_step):
                 if mismatches:
-                    note_mismatches(store, table, transform, dict.fromkeys(each.record_id for each in mismatches))
-                # Writers remove a transform whose notes pile up.
-                compare_noted(store, table, name, index, transform, mismatches_of(store, table, name, index))
+                    add_pending_mismatches(
+                        store, table, transform, dict.fromkeys(each.record_id for each in mismatches)
+                    )
+                # Writers remove a transform whose pending validations pile up.
+                compare_pending(store, table, name, index, transform, mismatches_of(store, table, name, index))
             compared = transform
 
 
@@ -160,7 +164,7 @@ def compare_records(
     while rows := list(store.scan(position, stop, limit=CHECK_ROWS)):
         records = {record_id: data for key, data in rows if (record_id := table.id_in(key)) is not None}
         mismatches = [
-            IndexMismatch(at, record_id, note=b"")
+            IndexMismatch(at, record_id, pending_key=b"")
             for record_id, data in records.items()
             for at in mismatch_positions(table, name, index, record_id, data)
         ]

@@ -20,7 +20,7 @@ from shardkv.tables.blocking.definitions import (
 )
 from shardkv.tables.blocking.index_validation import compare_records, needs_all_records, validate_index
 from shardkv.tables.blocking.leases import TableLease
-from shardkv.tables.blocking.notes import delete_unused_notes
+from shardkv.tables.blocking.pending_validations import delete_unused_pending
 from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.blocking.writes import other_holder
 from shardkv.tables.checks import DUPLICATES_MAX, Duplicate, duplicates_error, mismatch_error
@@ -59,7 +59,7 @@ class TableUpkeep:
             if self._progress is not None:
                 self._progress(TableProgress("waiting", int(time.monotonic() - started_at), 0))
             time.sleep(POLL_INTERVAL_S)
-        validate_index(self._store, self._table, name, copy)  # only the noted records are left
+        validate_index(self._store, self._table, name, copy)  # only the pending records are left
         return None
 
     def _is_added(self, name: str, copy: DefinitionCopy) -> bool:
@@ -233,7 +233,7 @@ class TableUpkeep:
             log.warning("After the drop of the table %s, its migrations %s run again.", self._table.name, names)
         self._refuse_drop_after_loss()  # one may have been accepted in the meantime
         self._store.transact(self._delete_definition, progress_keys)
-        delete_unused_notes(self._store, self._table)
+        delete_unused_pending(self._store, self._table)
         read_copy(self._store, self._table)
         return deleted
 

@@ -138,7 +138,7 @@ def test_records_that_replace_others_store_the_same_keys(engine, monkeypatch, tt
     assert stored(lambda orders: put_each(orders, new)) == stored(load_in_columns)
 
 
-def test_many_records_leave_notes_and_wait_for_them(engine):
+def test_many_records_leave_validations_and_wait_for_them(engine):
     new = open_table(engine, Validated, **UNIQUE)
     new.add_index("email")
     open_table(engine, User, **UNIQUE).load(User(id=number, email=f"A{number}") for number in range(10))

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from shardkv import AuthError, Client, InvalidRecord, KeyspaceFull, Table, UniqueViolation
-from shardkv.tables.blocking import index_validation, notes
+from shardkv.tables.blocking import index_validation, pending_validations
 from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
@@ -63,24 +63,24 @@ def test_a_repair_or_a_delete_ends_the_errors(engine, users):
     users.put(Validated(id=4, email="bob@x"))
 
 
-def test_the_note_of_a_mismatched_record_stays_until_it_is_migrated(engine, users):
+def test_the_validation_of_a_mismatched_record_stays_until_it_is_migrated(engine, users):
     users.add_indexes()
     assert engine.count(prefix="t:!note") == 2
     users.migrate()
     users.add_indexes()
-    open_table(engine, User, **DECLARED).update(2)  # so that readers check the notes again
+    open_table(engine, User, **DECLARED).update(2)  # so that readers check the pending validations again
     users.add_indexes()
     assert engine.count(prefix="t:!note") == 0
 
 
 @pytest.mark.blocking_only
-def test_a_repair_does_not_make_a_client_compare_the_other_records_of_its_note_again(engine, monkeypatch):
+def test_a_repair_does_not_make_a_client_compare_the_other_records_of_its_validation_again(engine, monkeypatch):
     new = open_table(engine, Validated, **UNIQUE)
     new.add_indexes()
     open_table(engine, User, **UNIQUE).put_many([User(id=1, email="Ann@x"), User(id=2, email="Bob@x")])
     new.add_indexes()
     new.update(1)
-    monkeypatch.setattr(notes, "mismatch_positions", None)
+    monkeypatch.setattr(pending_validations, "mismatch_positions", None)
     assert new.index("email").count("ann@x") == new.index("email").count("ann@x") == 1
 
 
@@ -140,14 +140,14 @@ def refuse_writes(monkeypatch, error):
 
 
 @pytest.mark.blocking_only
-def test_a_reader_that_cannot_delete_notes_compares_each_once(engine, monkeypatch):
+def test_a_reader_that_cannot_delete_validations_compares_each_once(engine, monkeypatch):
     new = open_table(engine, Validated, **UNIQUE)
     new.add_indexes()
     for number in range(5):
         open_table(engine, User, **UNIQUE).put(User(id=number, email=f"{number}@x"))
     refuse_writes(monkeypatch, AuthError)
     assert new.index("email").get("1@x") and engine.count(prefix="t:!note") == 5
-    monkeypatch.setattr(notes, "mismatch_positions", None)
+    monkeypatch.setattr(pending_validations, "mismatch_positions", None)
     assert new.index("email").get("1@x")
 
 
@@ -163,7 +163,7 @@ def test_a_reader_whose_bookkeeping_is_refused_compares_all_records_once(engine,
         patch.setattr(index_validation, "compare_records", None)
         with pytest.raises(InvalidRecord):
             by_email.get("ann@x")
-    if error is KeyspaceFull:  # with room, it requests notes after all
+    if error is KeyspaceFull:  # with room, it requests pending validations after all
         old.put(User(id=3, email="Cy@x"))
         with pytest.raises(InvalidRecord):
             by_email.get("cy@x")

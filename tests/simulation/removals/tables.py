@@ -1,6 +1,15 @@
 """The rules of TABLES.md, each as the arguments of a `Removal`."""
 
-from shardkv.tables.aio import bulk, definitions, index_validation, inserts, note_feed, notes, upgrade, writes
+from shardkv.tables.aio import (
+    bulk,
+    definitions,
+    index_validation,
+    inserts,
+    pending_validations,
+    upgrade,
+    validation_feed,
+    writes,
+)
 from shardkv.tables.aio.entries import AsyncTableEntries as Entries
 from shardkv.tables.aio.upkeep import AsyncTableUpkeep as HistoryWrite
 from shardkv_node.reads.index_lookups import IndexLookupReader
@@ -52,20 +61,24 @@ TABLE_REMOVALS = {
     "table/upgrade": (UPGRADED, "index", (upgrade.upgrade_table, "await transact_in_parts(store, ", "(")),
     "table/sweep": (OLD_ADDED, "by_rank has stale", (HistoryWrite._build, "await store.transact(check_entries, ", "(")),
     "table/unknown-fields": (MIGRATED, "wrong records", (writes._with_unknown_fields, "if not unknown:", "if True:")),
-    "table/mismatch": (DEPLOYED, "hides a record", (notes.compare_noted, "known.add(found)", "pass")),
+    "table/mismatch": (DEPLOYED, "hides a record", (pending_validations.compare_pending, "known.add(found)", "pass")),
     "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),
     "table/former-name": (
         "field_of_a_unique_index_is_renamed",
         "hides a record",
         (writes._plan_changes, "if renamed:", "if False:"),
     ),
-    "table/note-watch": (
-        "notes_are_watched_while_older_code_writes",
+    "table/pending-watch": (
+        "pending_validations_are_watched_while_older_code_writes",
         "hides a record",
-        (note_feed.AsyncTableNoteFeed._take_events, "watch.catch_up()", "pass"),
+        (validation_feed.AsyncTableValidationFeed._take_events, "watch.catch_up()", "pass"),
     ),
-    "table/note": (DEPLOYED, "hides a record", (notes.note_records, "if not others or", "if True or")),
-    "table/note-shared": (DEPLOYED, "hides a record", (notes.note_records, "await _share(store, table)", "pass")),
+    "table/pending": (DEPLOYED, "hides a record", (pending_validations.add_pending, "if not others or", "if True or")),
+    "table/pending-shared": (
+        DEPLOYED,
+        "hides a record",
+        (pending_validations.add_pending, "await _share(store, table)", "pass"),
+    ),
     "table/transform": (
         VALIDATED,
         "hides a record",

@@ -13,7 +13,7 @@ from shardkv import AsyncClient, Client, InvalidRecord, Table, TableMismatch, Un
 from shardkv.control.shards import replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.status import kind_notes
-from shardkv.tables.aio import index_validation, note_feed
+from shardkv.tables.aio import index_validation, validation_feed
 from shardkv.tables.aio.inserts import NEW_RECORDS_MIN
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.programs import Program
@@ -404,13 +404,13 @@ def validator_is_deployed_while_older_code_writes():
     return _play(script, size=3)
 
 
-def notes_are_watched_while_older_code_writes():
+def pending_validations_are_watched_while_older_code_writes():
     async def script(users, table):
         for _ in range(16):
             await users.deploy_a_validator()
             await asyncio.sleep(rng.uniform(0, 0.1))
 
-    with patch.object(note_feed, "WATCH_NOTES_MIN", 1):
+    with patch.object(validation_feed, "WATCH_PENDING_MIN", 1):
         return _play(script, size=3)
 
 

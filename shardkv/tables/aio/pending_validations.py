@@ -1,10 +1,10 @@
-"""Notes, which name the records that a transform has not been compared with yet (TABLES.md: note).
+"""Pending validations, which name the records that a transform has not been compared with yet (TABLES.md: pending).
 
-A writer cannot run the validators of other programs. So it names its records in a note for each of their transforms,
-and those programs compare just these records before they rely on an index.
+A writer cannot run the validators of other programs. So it names its records in a pending validation for each of their
+transforms, and those programs compare just these records before they rely on an index.
 
-Invariants: a note commits with its records, and is never changed. It is deleted only after none of its records was
-found mismatched, or after its transform has left the definition.
+Invariants: a pending validation commits with its records, and is never changed. It is deleted only after none of its
+records was found mismatched, or after its transform has left the definition.
 """
 
 import os
@@ -19,7 +19,7 @@ from shardkv.errors import AuthError, ShardKVError
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import bookkeeping
 from shardkv.tables.aio.definitions import DefinitionCopy, read_copy, replace_transforms
-from shardkv.tables.aio.note_feed import feed_of
+from shardkv.tables.aio.validation_feed import feed_of
 from shardkv.tables.checks import mismatch_positions
 from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import tag_beside
@@ -29,49 +29,49 @@ from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
 from shardkv.write_batch import WriteBatch
 
-NOTE_RECORDS = 100
+RECORDS_PER_VALIDATION = 100
 RECORDS_PER_READ = 1000
 NAME_BYTES = 8
 SAMPLE = b"00"
-"""One name in 256 starts with this. The writer of such a note counts the others like it."""
+"""One name in 256 starts with this. The writer of such a pending validation counts the others like it."""
 SAMPLES_MAX = 40
-"""About 10,000 notes. If that many are left, their transform has probably gone with its programs."""
+"""About 10,000 pending validations. If that many are left, their transform has probably gone with its programs."""
 
 
-class _MayNote(dict[str, bool]):
-    """By table: whether the grants of a client let it write notes."""
+class _MayAddPending(dict[str, bool]):
+    """By table: whether the grants of a client let it write pending validations."""
 
 
-class _OpenNotes(dict[bytes, tuple[bytes, list[bytes]]]):
-    """By the prefix of a transform: the key and the ids of an attempt's last note. Each note uses up one of its keys."""
+class _OpenValidations(dict[bytes, tuple[bytes, list[bytes]]]):
+    """By the prefix of a transform: the key and the ids of an attempt's last one. Each uses up a key of the attempt."""
 
 
-async def note_records(
+async def add_pending(
     tx: AsyncRawTransaction, table: TableSchema[Any], copy: DefinitionCopy, record_ids: Sequence[bytes]
 ) -> None:
-    """Name the records that a transaction stores, for each transform that this program does not have."""
+    """Store pending validations for the records of a transaction, for each transform that this program lacks."""
     store = tx._store
     others = table.other_transforms(copy.definition)
-    if not others or not await _may_note(store, table):
+    if not others or not await _may_add_pending(store, table):
         return
     with suppress(AuthError):
         if any(transform.state == "alone" for transform in others.values()):
             await _share(store, table)  # so this attempt conflicts, and the next one follows the new definition
     tag = tag_beside(table.keys.prefix + record_ids[0])  # in the shard of the fence, which the commit needs anyway
-    open_notes = tx._layers.state(_OpenNotes)
+    open_validations = tx._layers.state(_OpenValidations)
     for mark, transform in others.items():
-        prefix = table.keys.notes(transform.notes)
-        key, noted = open_notes.get(prefix, (b"", []))
-        if key and len(noted) + len(record_ids) <= NOTE_RECORDS:
-            noted += record_ids
-            tx.put(key, b"\n".join(noted))
+        prefix = table.keys.pending(transform.notes)
+        key, pending_ids = open_validations.get(prefix, (b"", []))
+        if key and len(pending_ids) + len(record_ids) <= RECORDS_PER_VALIDATION:
+            pending_ids += record_ids
+            tx.put(key, b"\n".join(pending_ids))
             continue
-        for first in range(0, len(record_ids), NOTE_RECORDS):
+        for first in range(0, len(record_ids), RECORDS_PER_VALIDATION):
             name = os.urandom(NAME_BYTES).hex().encode()
             key = prefix + name + tag
-            noted = [*record_ids[first : first + NOTE_RECORDS]]
-            tx.put(key, b"\n".join(noted))
-            open_notes[prefix] = key, noted
+            pending_ids = [*record_ids[first : first + RECORDS_PER_VALIDATION]]
+            tx.put(key, b"\n".join(pending_ids))
+            open_validations[prefix] = key, pending_ids
             if name.startswith(SAMPLE):
                 with suppress(ShardKVError):  # the write does not depend on it
                     if await store.count(prefix=prefix + SAMPLE) >= SAMPLES_MAX:
@@ -79,19 +79,19 @@ async def note_records(
                         break
 
 
-async def _may_note(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
+async def _may_add_pending(store: AsyncRawStore, table: TableSchema[Any]) -> bool:
     """Find out with a write that changes nothing. A commit that is refused would not say which key it was."""
-    known = store._layers.state(_MayNote)
+    known = store._layers.state(_MayAddPending)
     if table.name not in known:
         try:
-            await store.delete(table.keys.all_notes)
+            await store.delete(table.keys.all_pending)
         except AuthError:
             known[table.name] = False
     return known.setdefault(table.name, True)
 
 
 async def _share(store: AsyncRawStore, table: TableSchema[Any]) -> None:
-    """Have the programs with other transforms check for notes from now on."""
+    """Have the programs with other transforms check for pending validations from now on."""
     while True:
         copy = await read_copy(store, table)
         others = table.other_transforms(copy.definition)
@@ -104,36 +104,36 @@ async def _share(store: AsyncRawStore, table: TableSchema[Any]) -> None:
 async def _forget(store: AsyncRawStore, table: TableSchema[Any], mark: str) -> None:
     """Remove a transform. If a program still has it, that compares all records again."""
     await replace_transforms(store, table, await read_copy(store, table), {mark: None})
-    await delete_unused_notes(store, table)
+    await delete_unused_pending(store, table)
 
 
-async def delete_unused_notes(store: AsyncRawStore, table: TableSchema[Any]) -> None:
-    """Delete the notes whose readings have left the definition. No later reading gets the same prefix."""
-    start = table.keys.all_notes
+async def delete_unused_pending(store: AsyncRawStore, table: TableSchema[Any]) -> None:
+    """Delete the pending validations whose transforms have left the definition. No later one gets the same prefix."""
+    start = table.keys.all_pending
     stop = next_prefix(start)
     while keys := [key async for key in store.scan(start, stop, limit=1, keys_only=True)]:
-        prefix = table.keys.notes_with(keys[0])
+        prefix = table.keys.pending_with(keys[0])
         if prefix is None:  # a key of another program
             start = keys[0] + b"\0"
             continue
-        transforms = (await read_copy(store, table)).definition.history.readings  # after the note, so no older than it
-        if prefix not in [table.keys.notes(each.notes) for each in transforms.values()]:
+        transforms = (await read_copy(store, table)).definition.history.readings  # after the key, so no older
+        if prefix not in [table.keys.pending(each.notes) for each in transforms.values()]:
             await store.delete_range(prefix=prefix)
         start = next_prefix(prefix) or b""
 
 
-async def note_mismatches(
+async def add_pending_mismatches(
     store: AsyncRawStore, table: TableSchema[Any], transform: FieldTransform, record_ids: Iterable[bytes]
 ) -> None:
     """Name the records that a comparison has found mismatched, for all programs with its transform."""
     value = b"\n".join(record_ids)
-    # Programs that compare at the same time write the same note. It is never a SAMPLE: it shows a transform in use.
+    # Programs that compare at the same time write the same key. It is never a SAMPLE: it shows a transform in use.
     name = b"ff" + blake2b(value, digest_size=NAME_BYTES - 1).hexdigest().encode()
     with bookkeeping():
-        await store.put(table.keys.notes(transform.notes) + name + tag_beside(name), value)
+        await store.put(table.keys.pending(transform.notes) + name + tag_beside(name), value)
 
 
-async def compare_noted(
+async def compare_pending(
     store: AsyncRawStore,
     table: TableSchema[Any],
     name: str,
@@ -141,29 +141,29 @@ async def compare_noted(
     transform: FieldTransform,
     known: IndexMismatches,
 ) -> bool:
-    """Compare the records of new notes with an index, and remember the mismatched ones. Returns whether any note was new.
+    """Compare the newly pending records with an index, and remember the mismatches. Returns whether any was pending.
 
-    The note of a mismatched record stays, for the other programs.
+    The pending validation of a mismatched record stays, for the other programs.
     """
-    notes = await feed_of(store, known, table.keys.notes(transform.notes)).new_notes(store)
-    note_of = {record_id: key for key, value in notes for record_id in value.split(b"\n")}
-    keys = table.records_among(table.keys.prefix + record_id for record_id in sorted(note_of))
+    pending = await feed_of(store, known, table.keys.pending(transform.notes)).fetch_new(store)
+    pending_key_of = {record_id: key for key, value in pending for record_id in value.split(b"\n")}
+    keys = table.records_among(table.keys.prefix + record_id for record_id in sorted(pending_key_of))
     found = []
     for first in range(0, len(keys), RECORDS_PER_READ):
         for key, data in (await store.get_many(keys[first : first + RECORDS_PER_READ])).items():
             record_id = key.removeprefix(table.keys.prefix)
             positions = mismatch_positions(table, name, index, record_id, data)
-            found += [IndexMismatch(position, record_id, note_of[record_id]) for position in positions]
+            found += [IndexMismatch(position, record_id, pending_key_of[record_id]) for position in positions]
     known.add(found)
     mismatched_ids = {each.record_id for each in found}
-    settled = [key for key, value in notes if mismatched_ids.isdisjoint(value.split(b"\n"))]
-    known.compared_notes.update(key for key, _ in notes)
-    known.new_notes.difference_update(key for key, _ in notes)
+    settled = [key for key, value in pending if mismatched_ids.isdisjoint(value.split(b"\n"))]
+    known.compared_keys.update(key for key, _ in pending)
+    known.new_keys.difference_update(key for key, _ in pending)
     if settled:
         batch = WriteBatch()
         for key in settled:
             batch.delete(key)
         with suppress(ShardKVError):  # without the grant, or on a read-only disk, they stay
             await store.write(batch, atomic=False)  # a full disk would refuse a transaction
-            known.compared_notes.difference_update(settled)
-    return bool(notes)
+            known.compared_keys.difference_update(settled)
+    return bool(pending)

@@ -1,4 +1,4 @@
-"""Beside many notes that stay, a reader follows only the new ones, and still misses none."""
+"""Beside many pending validations that stay, a reader follows only the new ones, and still misses none."""
 
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
@@ -19,11 +19,11 @@ def twin(form):
 
 @pytest.fixture
 def calls(twin, monkeypatch):
-    """The scans and watches of notes. A watch is refused while the list has "refuse", and a scan with "fail"."""
-    module = import_module(f"shardkv.tables.{twin}.note_feed")
-    monkeypatch.setattr(module, "WATCH_NOTES_MIN", 4)
+    """The scans and watches of the feed. A watch is refused while the list has "refuse", and a scan with "fail"."""
+    module = import_module(f"shardkv.tables.{twin}.validation_feed")
+    monkeypatch.setattr(module, "WATCH_PENDING_MIN", 4)
     monkeypatch.setattr(module, "WATCH_WAIT_S", 60)
-    feed = module.AsyncTableNoteFeed if twin == "aio" else module.TableNoteFeed
+    feed = module.AsyncTableValidationFeed if twin == "aio" else module.TableValidationFeed
     calls = []
 
     class Spy:
@@ -37,13 +37,13 @@ def calls(twin, monkeypatch):
                 raise Overloaded("Too many requests.")
             return getattr(self.store, name)
 
-    monkeypatch.setattr(feed, "new_notes", lambda self, store, read=feed.new_notes: read(self, Spy(store)))
+    monkeypatch.setattr(feed, "fetch_new", lambda self, store, read=feed.fetch_new: read(self, Spy(store)))
     return calls
 
 
 @pytest.fixture
 def deploy(options, form, calls):
-    """A client, the table of an old program, and that of a new one which has compared four notes of mismatched records."""
+    """A client, the table of an old program, and that of a new one which has found mismatches in four validations."""
     with clients_in(form) as connect:
         db = connect(**options, timeout=60)
         old, new = open_table(db, User, **UNIQUE), open_table(connect(**options, timeout=60), Validated, **UNIQUE)
@@ -69,7 +69,7 @@ def test_each_page_knows_of_the_last_write_without_a_scan(deploy, calls):
     assert calls == ["watch", "scan"]
 
 
-def test_the_notes_of_repaired_records_are_deleted_and_scans_return(deploy, calls):
+def test_the_validations_of_repaired_records_are_deleted_and_scans_return(deploy, calls):
     db, old, new = deploy
     put_and_read(old, new, 4)
     new.update(4)

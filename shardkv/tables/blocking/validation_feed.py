@@ -1,4 +1,4 @@
-"""Generated from tables/aio/note_feed.py by `python -m tests.make_client`: change that file."""
+"""Generated from tables/aio/validation_feed.py by `python -m tests.make_client`: change that file."""
 
 import os
 import threading
@@ -9,16 +9,16 @@ from shardkv.errors import ShardKVError
 from shardkv.layers.blocking import RawClient, RawStore
 from shardkv.tables.index_mismatches import IndexMismatches
 
-WATCH_NOTES_MIN = 256
-"""Listing fewer notes costs too little to be worth a watch."""
+WATCH_PENDING_MIN = 256
+"""Listing fewer pending validations costs too little to be worth a watch."""
 WATCH_KEEP_S = 60
 WATCH_WAIT_S = 1.0
 SCANS_AFTER_REFUSAL = 100
 """Until it tries again to open a watch, which the servers may be too old or too busy for."""
 
 
-class TableNoteFeed:
-    """The notes of one transform, which start with `prefix`. Threads or tasks can share it."""
+class TableValidationFeed:
+    """The pending validations of one transform, which start with `prefix`. Threads or tasks can share it."""
 
     def __init__(self, known: IndexMismatches, prefix: bytes, owner: object) -> None:
         self.prefix = prefix
@@ -31,31 +31,31 @@ class TableNoteFeed:
         self._last_complete_round = 0
         self._scans_left = 0
 
-    def new_notes(self, store: RawStore) -> list[tuple[bytes, bytes]]:
-        """Return the notes that were stored before this call, and still need a comparison."""
+    def fetch_new(self, store: RawStore) -> list[tuple[bytes, bytes]]:
+        """Return the pending validations that were stored before this call, and still need a comparison."""
         known = self._known
         if not self._catch_up():
-            if not known.compared_notes:
+            if not known.compared_keys:
                 return list(store.scan(prefix=self.prefix))
-            watch = self._open(store)  # before the scan, so that no note falls between the two
+            watch = self._open(store)  # before the scan, so that no pending validation falls between the two
             try:
                 listed = set(store.scan(prefix=self.prefix, keys_only=True))
             except BaseException:
                 if watch is not None:
                     watch.close()
                 raise
-            known.compared_notes &= listed
-            known.new_notes |= listed - known.compared_notes
+            known.compared_keys &= listed
+            known.new_keys |= listed - known.compared_keys
             if watch is not None:
                 self._watch, self._scans_left = watch, 0
-        found = store.get_many(new) if (new := sorted(known.new_notes)) else {}
-        known.new_notes.difference_update([key for key, value in found.items() if not value])
+        found = store.get_many(new) if (new := sorted(known.new_keys)) else {}
+        known.new_keys.difference_update([key for key, value in found.items() if not value])
         return [(key, value) for key, value in found.items() if value]
 
     def _open(self, store: RawStore) -> Any:
         """Return a new watch, or None."""
         self._scans_left -= 1
-        if self._scans_left > 0 or len(self._known.compared_notes) < WATCH_NOTES_MIN or not store._layers.can_watch:
+        if self._scans_left > 0 or len(self._known.compared_keys) < WATCH_PENDING_MIN or not store._layers.can_watch:
             return None
         self._scans_left = SCANS_AFTER_REFUSAL  # also for the calls that arrive before the watch is in use
         with suppress(ShardKVError):
@@ -75,7 +75,7 @@ class TableNoteFeed:
             self._rounds += 1
             try:
                 with suppress(ShardKVError):
-                    if len(self._known.compared_notes) >= WATCH_NOTES_MIN // 2 and self._take_events(watch):
+                    if len(self._known.compared_keys) >= WATCH_PENDING_MIN // 2 and self._take_events(watch):
                         self._watch = watch
                         self._last_complete_round = self._rounds
             finally:
@@ -90,24 +90,24 @@ class TableNoteFeed:
             events = watch.poll(WATCH_WAIT_S)
             for event in events:
                 if event.kind != "put":
-                    known.compared_notes.discard(event.key)
-                    known.new_notes.discard(event.key)
-                elif event.key not in known.compared_notes:
-                    known.new_notes.add(event.key)
+                    known.compared_keys.discard(event.key)
+                    known.new_keys.discard(event.key)
+                elif event.key not in known.compared_keys:
+                    known.new_keys.add(event.key)
             if watch.missing or not events:
                 break
         return bool(watch.is_caught_up)
 
 
-class _Feeds(dict[IndexMismatches, TableNoteFeed]):
+class _Feeds(dict[IndexMismatches, TableValidationFeed]):
     """Those of a client, by what it knows of their transforms."""
 
 
-def feed_of(store: RawStore, known: IndexMismatches, prefix: bytes) -> TableNoteFeed:
+def feed_of(store: RawStore, known: IndexMismatches, prefix: bytes) -> TableValidationFeed:
     """A forked child, or another event loop, gets a feed of its own."""
     owner: object = os.getpid()
     feeds = store._layers.state(_Feeds)
     feed = feeds.get(known)
     if feed is None or (feed.prefix, feed.owner) != (prefix, owner):
-        feed = feeds[known] = TableNoteFeed(known, prefix, owner)
+        feed = feeds[known] = TableValidationFeed(known, prefix, owner)
     return feed

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from shardkv import Client, DiskFull, InvalidRecord, Table, UniqueViolation
-from shardkv.tables.blocking import index_validation, notes
+from shardkv.tables.blocking import index_validation, pending_validations
 from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 from tests.worlds.table_formats import empty_format_1
@@ -70,7 +70,7 @@ def test_readers_stop_checking_when_old_code_has_stopped_and_notice_its_return(d
     assert new.index("email").get("cy@x") and new.index("email").get("cy@x")
     assert states(db) == ["alone", "shared"]
     with monkeypatch.context() as patch:
-        patch.setattr(index_validation, "compare_noted", None)
+        patch.setattr(index_validation, "compare_pending", None)
         assert new.index("email").get("cy@x")
     old.update(2, email="Cy@x")
     with pytest.raises(InvalidRecord):
@@ -90,10 +90,10 @@ def test_a_write_behind_the_comparison_is_noticed(engine, monkeypatch):
         open_table(engine, Validated, **UNIQUE).index("email").get("ann@x")
 
 
-def test_a_transform_whose_notes_pile_up_is_removed_and_compared_again(deploy, monkeypatch):
+def test_a_transform_whose_validations_pile_up_is_removed_and_compared_again(deploy, monkeypatch):
     db, old, new = deploy
-    monkeypatch.setattr(notes, "SAMPLE", b"")
-    monkeypatch.setattr(notes, "SAMPLES_MAX", 2)
+    monkeypatch.setattr(pending_validations, "SAMPLE", b"")
+    monkeypatch.setattr(pending_validations, "SAMPLES_MAX", 2)
     for _ in range(3):
         old.put(User(id=2, email="Ann@x"))
     assert not states(db) and not db.count(prefix="t:!note")
@@ -101,7 +101,7 @@ def test_a_transform_whose_notes_pile_up_is_removed_and_compared_again(deploy, m
         new.index("email").get("ann@x")
 
 
-def test_drop_deletes_the_notes_but_no_key_of_another_program(deploy):
+def test_drop_deletes_the_validations_but_no_key_of_another_program(deploy):
     db, old, new = deploy
     old.put(User(id=2, email="cy@x"))
     db.put("t:!note~mine", "")
@@ -133,15 +133,15 @@ def test_a_transaction_is_the_first_to_read_several_indexes(options):
 
 
 def after_the_next_check(monkeypatch, action):
-    """Stand for a program that freezes just after it has looked for notes."""
+    """Stand for a program that freezes just after it has looked for pending validations."""
 
-    def check_and_act(*arguments, check=index_validation.compare_noted):
-        monkeypatch.setattr(index_validation, "compare_noted", check)
-        had_notes = check(*arguments)
+    def check_and_act(*arguments, check=index_validation.compare_pending):
+        monkeypatch.setattr(index_validation, "compare_pending", check)
+        had_pending = check(*arguments)
         action()
-        return had_notes
+        return had_pending
 
-    monkeypatch.setattr(index_validation, "compare_noted", check_and_act)
+    monkeypatch.setattr(index_validation, "compare_pending", check_and_act)
 
 
 def in_another_thread(function):
@@ -169,7 +169,7 @@ def test_a_reader_of_format_1_notices_that_a_state_has_changed_and_returned(opti
         assert idle.index("email").count() == 0
         old.put(User(id=1, email="bob@x"))
         assert busy.index("email").count() == 1
-        monkeypatch.setattr(index_validation, "_is_quiet", lambda *arguments, had_notes: not had_notes)
+        monkeypatch.setattr(index_validation, "_is_quiet", lambda *arguments, had_pending: not had_pending)
         after_the_next_check(monkeypatch, lambda: old.put(User(id=2, email="Ann@x")))
         for table in busy, idle:
             with pytest.raises(InvalidRecord):
@@ -177,12 +177,12 @@ def test_a_reader_of_format_1_notices_that_a_state_has_changed_and_returned(opti
 
 
 @pytest.mark.blocking_only
-def test_the_puts_of_a_transaction_share_their_notes(engine, monkeypatch):
+def test_the_puts_of_a_transaction_share_their_validations(engine, monkeypatch):
     def put_all(tx):
         for number in range(7):
             open_table(tx, User, **UNIQUE).put(User(id=number, email=f"{number}@x"))
 
-    monkeypatch.setattr(notes, "NOTE_RECORDS", 3)
+    monkeypatch.setattr(pending_validations, "RECORDS_PER_VALIDATION", 3)
     open_table(engine, Validated, **UNIQUE).add_index("email")
     engine.transact(put_all)
     noted = sorted(value for _, value in engine.scan(prefix="t:!note"))
@@ -190,7 +190,7 @@ def test_the_puts_of_a_transaction_share_their_notes(engine, monkeypatch):
 
 
 @pytest.mark.blocking_only
-def test_an_index_is_read_while_its_notes_cannot_be_deleted(engine, monkeypatch):
+def test_an_index_is_read_while_its_validations_cannot_be_deleted(engine, monkeypatch):
     def refuse(*arguments, **options):
         raise DiskFull("The disk is read-only.")
 
