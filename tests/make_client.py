@@ -62,7 +62,7 @@ TWINS = (
     "tables/blocking/steps.py",
     "tables/blocking/unready.py",
     "tables/blocking/upgrade.py",
-    "tables/blocking/upkeep.py",
+    "tables/blocking/ddl.py",
     "tables/blocking/writes.py",
     "tables/blocking/zones.py",
     "topics/blocking/subscription.py",

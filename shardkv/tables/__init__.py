@@ -37,7 +37,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     steps                goes through a live table
     audit                compares records with their entries, and repairs those; `verify`
     leases               lets one program build an index
-    upkeep               adding and dropping indexes, and dropping a table
+    ddl                  adding and dropping indexes, and dropping a table
     upgrade              from format 1 to format 2
     bulk                 `load`, `delete_range` and `migrate`
     client               the objects that `db.table` and `tx.table` return

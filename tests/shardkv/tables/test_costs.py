@@ -167,7 +167,7 @@ def test_an_insert_beside_an_unfilled_index_reads_only_its_own_tenant(engine, mo
     files_in(engine, tag=tag, indexes={}).put_many(stored)
     files = files_in(engine, tag=tag, unique={"name": fields})
     monkeypatch.setattr("shardkv.tables.blocking.steps.STEP_KEYS", 2)
-    monkeypatch.setattr("shardkv.tables.blocking.upkeep.DUPLICATES_MAX", 1)
+    monkeypatch.setattr("shardkv.tables.blocking.ddl.DUPLICATES_MAX", 1)
     with pytest.raises(UniqueViolation):
         files.add_index("name")
     read = ids_passed_to(monkeypatch, unready, "_values_of", 3)

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from shardkv import Table, UniqueViolation
-from shardkv.tables.blocking import leases, steps, upkeep
+from shardkv.tables.blocking import ddl, leases, steps
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order
 
 BARE = Table("orders", Order, key=KEY)
@@ -57,7 +57,7 @@ def test_drop_keeps_the_definition_if_other_keys_may_hide_a_record(engine, monke
         if step.phase == "entries":
             orders.put(Order("bob", 1))
 
-    monkeypatch.setattr(upkeep, "FOREIGN_KEYS_MAX", 3)
+    monkeypatch.setattr(ddl, "FOREIGN_KEYS_MAX", 3)
     orders = engine.table(ORDERS)
     orders.put(Order("ann", 1))
     engine.put_many({f"orders:{number}": "" for number in range(3)})

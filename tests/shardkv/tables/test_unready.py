@@ -64,7 +64,7 @@ def test_one_error_names_all_duplicates_and_the_fill_resumes_at_the_first(engine
 @pytest.mark.blocking_only
 def test_the_error_for_very_many_duplicates_is_bounded(engine, orders, monkeypatch):
     monkeypatch.setattr("shardkv.tables.checks.SHOWN_KEYS_MAX", 3)
-    for module in ("checks", "blocking.upkeep"):
+    for module in ("checks", "blocking.ddl"):
         monkeypatch.setattr(f"shardkv.tables.{module}.DUPLICATES_MAX", 5)
     engine.table(BARE).put_many(Order("x", number, invoice="e") for number in range(50))
     with pytest.raises(UniqueViolation, match=r"at least 1 value .*\('x', 0\), and 3 more"):

@@ -10,8 +10,8 @@ from shardkv.tables.aio import (
     validation_feed,
     writes,
 )
+from shardkv.tables.aio.ddl import AsyncTableDdl
 from shardkv.tables.aio.entries import AsyncTableEntries as Entries
-from shardkv.tables.aio.upkeep import AsyncTableUpkeep as HistoryWrite
 from shardkv_node.reads.index_lookups import IndexLookupReader
 
 ADDED, UPGRADED = "index_is_added_while_older_code_writes", "table_is_upgraded_while_older_code_writes"
@@ -56,10 +56,14 @@ TABLE_REMOVALS = {
     "table/empty": (
         "record_is_written_while_its_table_is_dropped",
         "Records have no definition",
-        (HistoryWrite._delete_definition, "if not await self._records_among(tx, keys):", "if True:"),
+        (AsyncTableDdl._delete_definition, "if not await self._records_among(tx, keys):", "if True:"),
     ),
     "table/upgrade": (UPGRADED, "index", (upgrade.upgrade_table, "await transact_in_parts(store, ", "(")),
-    "table/sweep": (OLD_ADDED, "by_rank has stale", (HistoryWrite._build, "await store.transact(check_entries, ", "(")),
+    "table/sweep": (
+        OLD_ADDED,
+        "by_rank has stale",
+        (AsyncTableDdl._build, "await store.transact(check_entries, ", "("),
+    ),
     "table/unknown-fields": (MIGRATED, "wrong records", (writes._with_unknown_fields, "if not unknown:", "if True:")),
     "table/mismatch": (DEPLOYED, "hides a record", (pending_validations.compare_pending, "known.add(found)", "pass")),
     "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),

@@ -188,7 +188,7 @@ def test_an_unknown_definition_is_refused(engine, stored, message):
     assert engine.count() == 1
 
 
-def test_upkeep_ends_although_a_writer_keeps_appending(engine):
+def test_ddl_ends_although_a_writer_keeps_appending(engine):
     old, new, written = engine.table(BARE), engine.table(NEW), [*range(10)]
     old.put_many(Order("ann", number) for number in written)
 
