@@ -60,7 +60,7 @@ TWINS = (
     "tables/blocking/pending_validations.py",
     "tables/blocking/scans.py",
     "tables/blocking/steps.py",
-    "tables/blocking/unready.py",
+    "tables/blocking/unready_unique.py",
     "tables/blocking/upgrade.py",
     "tables/blocking/ddl.py",
     "tables/blocking/writes.py",

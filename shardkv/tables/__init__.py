@@ -30,7 +30,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     pending_validations  name the records that another program must compare; `validation_feed` finds the new ones
     index_validation     finds the records that this program reads differently than an index has them
     zones                keeps times with and without a zone apart
-    unready              keeps duplicates out of a unique index that is not ready
+    unready_unique       keeps duplicates out of a unique index that is not ready
     writes               a put, update or delete, with its index entries
     inserts              stores new records without a read
     scans                the iterator of a query

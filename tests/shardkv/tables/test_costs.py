@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import Admin, Client, ConditionFailed, Table, UniqueViolation
 from shardkv.client.blocking import connection
-from shardkv.tables.blocking import audit, inserts, unready
+from shardkv.tables.blocking import audit, inserts, unready_unique
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
 from tests.worlds.waiting import until
@@ -170,7 +170,7 @@ def test_an_insert_beside_an_unfilled_index_reads_only_its_own_tenant(engine, mo
     monkeypatch.setattr("shardkv.tables.blocking.ddl.DUPLICATES_MAX", 1)
     with pytest.raises(UniqueViolation):
         files.add_index("name")
-    read = ids_passed_to(monkeypatch, unready, "_values_of", 3)
+    read = ids_passed_to(monkeypatch, unready_unique, "_values_of", 3)
     files.put(File("ann", 7, "file-2"))
     assert len(read) == 3
     with pytest.raises(UniqueViolation):

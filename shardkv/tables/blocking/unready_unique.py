@@ -1,4 +1,4 @@
-"""Generated from tables/aio/unready.py by `python -m tests.make_client`: change that file."""
+"""Generated from tables/aio/unready_unique.py by `python -m tests.make_client`: change that file."""
 
 from collections.abc import Iterable
 from contextlib import suppress
