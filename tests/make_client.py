@@ -64,7 +64,7 @@ TWINS = (
     "tables/blocking/upgrade.py",
     "tables/blocking/ddl.py",
     "tables/blocking/writes.py",
-    "tables/blocking/zones.py",
+    "tables/blocking/time_zones.py",
     "topics/blocking/subscription.py",
     "topics/blocking/topic.py",
     "transactions/blocking.py",

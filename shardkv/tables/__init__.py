@@ -13,7 +13,7 @@ Without I/O:
     former_names         keeps the index of a renamed field complete
     definition           what is stored about a table, and the keys of its records and index entries
     field_paths          the nested, listed and case-folded fields of indexes
-    zones                the times in keys, with or without a zone
+    time_zones           the times in keys, with or without a zone
     schema               a checked declaration, and how it compares with the stored definition
     table                `Table`, a program's declaration
     untyped              a table as its stored definition declares it, for `shardkv table`
@@ -29,7 +29,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     definitions          a client's copy of the stored definition
     pending_validations  name the records that another program must compare; `validation_feed` finds the new ones
     index_validation     finds the records that this program reads differently than an index has them
-    zones                keeps times with and without a zone apart
+    time_zones           keeps times with and without a zone apart
     unready_unique       keeps duplicates out of a unique index that is not ready
     writes               a put, update or delete, with its index entries
     inserts              stores new records without a read

@@ -30,7 +30,7 @@ from shardkv.tables.history import FieldTransform, KnownField, mark_of, type_mar
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.records import RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
-from shardkv.tables.zones import TimeField, time_fields_of
+from shardkv.tables.time_zones import TimeField, time_fields_of
 
 NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
 

@@ -17,7 +17,7 @@ from shardkv.tables.definition import IndexDefinition, TableDefinition, join_par
 from shardkv.tables.queries import BATCH_ROWS_MAX, TableQuery
 from shardkv.tables.reports import OnProgress, TableProblem, TableReport
 from shardkv.tables.schema import TableSchema
-from shardkv.tables.zones import ZoneAudit
+from shardkv.tables.time_zones import ZoneAudit
 from shardkv.wire.checks import next_prefix
 
 TTL_TOLERANCE_S = 10.0

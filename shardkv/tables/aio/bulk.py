@@ -13,9 +13,9 @@ from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.aio.definitions import read_copy, stored_copy
 from shardkv.tables.aio.inserts import store_records
 from shardkv.tables.aio.steps import end_of, range_steps, transact_in_parts
+from shardkv.tables.aio.time_zones import check_zones
 from shardkv.tables.aio.unready_unique import AsyncUniqueValues
 from shardkv.tables.aio.writes import NamedFields, RecordPut, delete_records, plan_put, plan_puts, put_records
-from shardkv.tables.aio.zones import check_zones
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.field_transforms import describe_function
 from shardkv.tables.history import mark_of

@@ -15,8 +15,8 @@ from typing import Any
 from shardkv.errors import AuthError, ConditionFailed, RequestError, TryAgain
 from shardkv.layers.aio import AsyncRawStore
 from shardkv.tables.aio.definitions import guarded_copy
+from shardkv.tables.aio.time_zones import check_zones
 from shardkv.tables.aio.writes import RecordPut, entry_ttl, needs_only_absence, new_rows, put_records
-from shardkv.tables.aio.zones import check_zones
 from shardkv.tables.schema import TableSchema
 from shardkv.write_batch import WriteBatch
 

@@ -13,9 +13,9 @@ from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.definitions import read_copy, stored_copy
 from shardkv.tables.blocking.inserts import store_records
 from shardkv.tables.blocking.steps import end_of, range_steps, transact_in_parts
+from shardkv.tables.blocking.time_zones import check_zones
 from shardkv.tables.blocking.unready_unique import AsyncUniqueValues
 from shardkv.tables.blocking.writes import NamedFields, RecordPut, delete_records, plan_put, plan_puts, put_records
-from shardkv.tables.blocking.zones import check_zones
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.field_transforms import describe_function
 from shardkv.tables.history import mark_of

@@ -10,8 +10,8 @@ from typing import Any
 from shardkv.errors import AuthError, ConditionFailed, RequestError, TryAgain
 from shardkv.layers.blocking import RawStore
 from shardkv.tables.blocking.definitions import guarded_copy
+from shardkv.tables.blocking.time_zones import check_zones
 from shardkv.tables.blocking.writes import RecordPut, entry_ttl, needs_only_absence, new_rows, put_records
-from shardkv.tables.blocking.zones import check_zones
 from shardkv.tables.schema import TableSchema
 from shardkv.write_batch import WriteBatch
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 from shardkv.errors import AuthError
 from shardkv.layers.aio import AsyncRawStore
 from shardkv.tables.schema import TableSchema
-from shardkv.tables.zones import TimeField
+from shardkv.tables.time_zones import TimeField
 
 SEARCH_KEYS = 1000
 """In one read."""

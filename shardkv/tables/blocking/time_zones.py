@@ -1,4 +1,4 @@
-"""Generated from tables/aio/zones.py by `python -m tests.make_client`: change that file."""
+"""Generated from tables/aio/time_zones.py by `python -m tests.make_client`: change that file."""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -9,7 +9,7 @@ from typing import Any, Literal
 from shardkv.errors import AuthError
 from shardkv.layers.blocking import RawStore
 from shardkv.tables.schema import TableSchema
-from shardkv.tables.zones import TimeField
+from shardkv.tables.time_zones import TimeField
 
 SEARCH_KEYS = 1000
 """In one read."""

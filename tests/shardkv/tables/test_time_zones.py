@@ -9,7 +9,7 @@ import pytest
 
 from shardkv import AsyncClient, Client, InvalidArgument, Table
 from shardkv.errors import AuthError, ShardUnavailable
-from shardkv.tables.aio import zones
+from shardkv.tables.aio import time_zones
 from shardkv_node.engine import Engine
 
 NAIVE = datetime(2027, 1, 31)
@@ -76,7 +76,7 @@ def test_the_times_of_another_program_count_even_if_the_query_finds_none(options
 
 @pytest.mark.parametrize("at", [AWARE, NAIVE])
 async def test_a_crowd_of_first_puts_shares_its_search(options, monkeypatch, at):
-    def counted(*arguments, search=zones._search):
+    def counted(*arguments, search=time_zones._search):
         searches.append(arguments)
         return search(*arguments)
 
@@ -84,7 +84,7 @@ async def test_a_crowd_of_first_puts_shares_its_search(options, monkeypatch, at)
     async with AsyncClient(**options, timeout=60) as other, AsyncClient(**options, timeout=60) as db:
         table = db.table(visits())
         await other.table(visits()).put(Visit("ann", AWARE - LATER))
-        monkeypatch.setattr(zones, "_search", counted)
+        monkeypatch.setattr(time_zones, "_search", counted)
         puts = (table.put(Visit(str(number), at + LATER * number)) for number in range(50))
         results = await asyncio.gather(*puts, return_exceptions=True)
     assert sum(isinstance(each, InvalidArgument) for each in results) == 50 * (at is NAIVE)
