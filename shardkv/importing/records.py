@@ -32,8 +32,8 @@ from shardkv.importing.table import DelimitedFile, text_of_cell
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.tables.columns import id_column_in
 from shardkv.tables.definition import TableDefinition, parse_document
-from shardkv.tables.forms import TEXT, JsonForm, fits
 from shardkv.tables.history import KnownField
+from shardkv.tables.json_forms import TEXT, JsonForm, fits
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
 

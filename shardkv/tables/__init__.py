@@ -7,7 +7,7 @@ Without I/O:
     records              the JSON of dataclasses, msgspec structs and pydantic models
     shapes               the fields of a record type, at all depths
     field_transforms     what can make a type read a field as something other than its JSON
-    forms                the JSON that a field's lists and nested classes can be read from
+    json_forms           the JSON that a field's lists and nested classes can be read from
     history              the record types that have written to a table
     unknown_fields       carries the fields that a type lacks from a stored record into the new one
     former_names         keeps the index of a renamed field complete

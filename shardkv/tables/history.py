@@ -11,7 +11,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.tables.forms import JsonForm
+from shardkv.tables.json_forms import JsonForm
 
 TRANSFORMS_MAX = 100
 """Forgetting a transform only means that it is compared again."""

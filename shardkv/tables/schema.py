@@ -25,8 +25,8 @@ from shardkv.tables.definition import (
 )
 from shardkv.tables.field_paths import FieldPath, resolve_path
 from shardkv.tables.field_transforms import choices_of, transforms_of
-from shardkv.tables.forms import TEXT, JsonForm, exact_forms_of, inexact
 from shardkv.tables.history import FieldTransform, KnownField, mark_of, type_mark
+from shardkv.tables.json_forms import TEXT, JsonForm, exact_forms_of, inexact
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.records import RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of

@@ -24,7 +24,7 @@ from shardkv.importing.arrow.stored_values import (
 )
 from shardkv.importing.cells import KINDS, json_of, loses_digits
 from shardkv.importing.rows import folded, quoted
-from shardkv.tables.forms import TEXT, JsonForm, all_fit, fits
+from shardkv.tables.json_forms import TEXT, JsonForm, all_fit, fits
 
 Forms = tuple[JsonForm, ...]
 

@@ -10,7 +10,7 @@ import pytest
 from pydantic import BaseModel, BeforeValidator, create_model
 
 from shardkv import InvalidRecord, Table
-from shardkv.tables.forms import JsonForm, fits
+from shardkv.tables.json_forms import JsonForm, fits
 from shardkv.tables.table import schema_of
 
 
