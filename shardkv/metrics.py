@@ -175,7 +175,7 @@ class ProcessMetrics(msgspec.Struct, frozen=True):
     history: list[Sample]
     slow: list[SlowRequest]
     sync: Histogram | None = None
-    """Of a node: syncs of its log and manifest."""
+    """The syncs of a node's log and manifest."""
     details: dict[str, Any] = {}
     """The figures of its role, as in its STATUS."""
     pressure: Pressure | None = None

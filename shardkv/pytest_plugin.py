@@ -52,7 +52,7 @@ CLUSTER_VARIABLES = (
     "SHARDKV_CA_FILE",
     "SHARDKV_SECRET_FILE",
 )
-"""They name the cluster that a program really uses, and how to get into it."""
+"""The variables that name the cluster that a program really uses, and how to get into it."""
 
 
 class ShardkvCluster:

@@ -99,7 +99,7 @@ class ResizeCalls:
     def watch_resize(
         self, n: int, *, rate_bytes_s: int = 0, timeout: float | None = None, plan: Plan | None = None
     ) -> Iterator[Resize]:
-        """Do the same as `resize`, and yield the progress whenever it changes.
+        """Resize the cluster like `resize`, and yield the progress whenever it changes.
 
         The resize starts with the iteration. If the caller stops early, its jobs still finish.
         """

@@ -27,7 +27,7 @@ SEARCH_SHARE = 0.02
 """The part of its time in which `follow` searches a cache for tables."""
 FIRST_WAIT_S = 1.0
 _LISTED_KINDS = tuple(kind for kind in KINDS if kind.SPACE != ALL_KEYS)
-"""Those that one request finds."""
+"""The kinds of key owners that one request finds."""
 
 
 def mark_caches(

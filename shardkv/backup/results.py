@@ -12,7 +12,7 @@ class Backup(msgspec.Struct, frozen=True):
     """A backup in a location."""
 
     id: str
-    """Its id, which starts with its number. Commands accept the number alone."""
+    """The backup's id, which starts with its number. Commands accept the number alone."""
     state: Literal["complete", "incomplete", "damaged", "unreadable"]
     """complete: it has finished, and no damage was found. incomplete: it is running or was interrupted. damaged: a file
     is missing or differs. unreadable: a file could not be read, so the backup may be intact."""
@@ -42,9 +42,9 @@ class Period(msgspec.Struct, frozen=True):
     """A period without a gap, whose changes `backup follow` has stored."""
 
     from_ms: int
-    """Its first moment that can be restored, in milliseconds since 1970."""
+    """The first moment that can be restored, in milliseconds since 1970."""
     to_ms: int
-    """Its last moment that can be restored, in milliseconds since 1970."""
+    """The last moment that can be restored, in milliseconds since 1970."""
     cluster_id: str
     """The id of the cluster whose changes these are."""
     keyspaces: list[str]
@@ -108,7 +108,7 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     """A keyspace that was restored."""
 
     name: str
-    """Its name in the cluster, which is `as_name` if that was passed."""
+    """The keyspace's name in the cluster, which is `as_name` if that was passed."""
     shards: int
     """Number of its shards in the backup. With `lost`, this and `bytes` count only those that were needed."""
     replicas: int

@@ -16,7 +16,7 @@ CLEANUP_S = 3.0
 
 
 class LimitReached(BaseException):
-    """It is no Exception, since those are retried, or wait for workers that may be stuck."""
+    """The time is up. This is no Exception, since those are retried, or wait for workers that may be stuck."""
 
 
 class TimeLimit:

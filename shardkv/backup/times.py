@@ -30,7 +30,7 @@ _CLOCK = re.compile(r"(?<![\d:+-])\d\d?(?::\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AP]M\
 _YEAR_FIRST = re.compile(r"\d{4}[-/.]")
 """Any other day needs the name of its month: 01/02/2027 is in January or in February."""
 _DEFAULTS = datetime(2000, 1, 1, 1, 1, 1), datetime(2004, 3, 3, 3, 3, 3)
-"""They differ in each field, so two readings show which fields dateutil has filled in."""
+"""Two times that differ in each field, so two parses show which fields dateutil has filled in."""
 _OFFSET = re.compile(r"[+-]\d\d(?::?\d\d)?", re.ASCII)
 _CLOCK_AND_DASH = re.compile(r"(T?\d\d?:\d\d(?::[\d.,]+)? ?)-(\d\d?)(:?)(\d\d)?", re.ASCII)
 _WESTERN_OFFSETS = {*((hours, 0) for hours in range(13)), (2, 30), (3, 30), (9, 30)}

@@ -25,7 +25,7 @@ COMPILED = (
 )
 """The kernels, in the folder of the engine."""
 INLINED = ("tables/raw", "tables/system_calls")
-"""Their `.pxd` files have code, which becomes part of the kernels."""
+"""Modules whose `.pxd` files have code, which becomes part of the kernels."""
 _NO_BUILD = "no build matches their sources: reinstall with a C compiler and Python's headers"
 
 

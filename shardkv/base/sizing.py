@@ -152,7 +152,7 @@ MEMTABLES_MEMORY_SHARE = 1 / 6
 CACHE_MEMORY_SHARE = 1 / 4
 """Shares of the spare memory. The rest is left to the page cache, which holds compressed blocks and so more rows."""
 MEMTABLE_DISK_SHARE = 1 / 16
-"""Of the free disk. Its reserve only has room to flush small memtables, so they shrink before writes are refused."""
+"""A memtable's share of the free disk. The reserve only fits small flushes, so memtables shrink as the disk fills."""
 FILTER_CACHE_FACTOR = 2
 """The cache needs this many times the size of the filters to keep them all. With small rows, that is more than 1%."""
 SCRUB_PASS_S = 3 * 86_400

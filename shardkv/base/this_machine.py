@@ -5,7 +5,7 @@ import re
 import shlex
 
 ADMIN_FILE = "/etc/shardkv/admin.env"
-"""It exists for as long as the machine belongs to a cluster, and every user can see it."""
+"""A file that exists for as long as the machine belongs to a cluster, and every user can see it."""
 SECRET_FILE = "/etc/shardkv/secret"
 
 

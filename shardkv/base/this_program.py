@@ -9,7 +9,7 @@ import socket
 import sys
 
 NAME_BYTES_MAX = 64
-"""Of a `client_name`, and of the names of a program and a host."""
+"""The longest size of a `client_name`, and of the names of a program and a host."""
 
 
 def process_name() -> str:

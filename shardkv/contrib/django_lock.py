@@ -9,7 +9,7 @@ from shardkv.errors import LockHeld, LockLost
 from shardkv.locks.lock import Lock
 
 RENEWED_TTL_S = 30
-"""Of a lock without a timeout. It is renewed, and so is free this long after its holder has crashed."""
+"""The TTL of a lock without a timeout. It is renewed, and so is free this long after its holder has crashed."""
 
 
 class CacheLock:

@@ -27,7 +27,7 @@ class Capacity:
 
     nodes: int | Literal["auto"] | None = None
     disks: dict[str, str] = field(default_factory=dict)
-    """As in `HostRecord`."""
+    """Maps the directories of --disk to their mount points."""
     routers: int | None = None
     cores: int = 1
     found: dict[str, str] = field(default_factory=dict)

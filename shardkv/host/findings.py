@@ -6,7 +6,7 @@ import msgspec
 
 SKIPPABLE_CHECKS = ("system", "ports", "room", "paths", "config", "etcd", "certificates", "clocks")
 DATA_CHECK = "data"
-"""It protects what may be the only copy of data, so nothing overrides it."""
+"""The check that protects what may be the only copy of data, so nothing overrides it."""
 
 
 class HostFinding(msgspec.Struct, frozen=True):

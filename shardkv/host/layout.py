@@ -112,7 +112,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     founders: dict[str, str]
     """Maps their addresses to the names of their etcd members."""
     node: str = ""
-    """Its first node. Empty until the cluster has given it a name."""
+    """The machine's first node. Empty until the cluster has given it a name."""
     is_replacement: bool = False
     """Whether its etcd member was added to a running etcd."""
     zone: str = ""
@@ -126,7 +126,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The number of its nodes when the cluster was created."""
     port: int = ROUTER_PORT
     settings: Sections = {}
-    """These two are as in the join file."""
+    """`port` and `settings` are copies of those in the join file."""
     web_port: int = 0
     """The port of the status page that an adopted cluster had; 0: none."""
     old: OldCluster | None = None
@@ -168,7 +168,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def node_services(self) -> dict[str, NodePlace]:
-        """Its nodes by service. The unit of a service is shardkv-SERVICE."""
+        """The machine's nodes by service. The unit of a service is shardkv-SERVICE."""
         return {
             "node" if place.name == self.node else f"node-{place.name.removeprefix('node-')}": place
             for place in self.places

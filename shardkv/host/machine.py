@@ -107,7 +107,7 @@ def unit_property(role: str, name: str) -> str:
 
 
 def other_unit_property(unit: str, name: str) -> str:
-    """The same for a unit that `host up` has not written."""
+    """Return a property of a systemd unit that `host up` has not written."""
     return output_of("systemctl", "show", "--value", f"--property={name}", "--", unit)
 
 

@@ -39,7 +39,7 @@ from shardkv.version import __version__
 
 LAUNCHER_UNIT = "shardkv-cluster.service"
 KEPT_KEYS = ("engine.", "node.", "router.", "limits.", "logs.", "tls.name", "metadata.lease_ms")
-"""The other keys describe the first start, the launcher, or files and addresses."""
+"""The settings that an adoption keeps. The others describe the first start, the launcher, or files and addresses."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

@@ -16,7 +16,7 @@ class Participant(msgspec.Struct, frozen=True, kw_only=True):
 
     address: str
     founders: dict[str, str]
-    """As in `HostRecord`. Only the machine's own entry is sure to be current."""
+    """The founders from its `HostRecord`. Only the machine's own entry is sure to be current."""
     machines: list[str]
     """The addresses in the topologies that its nodes have saved."""
     lost: list[str] = []

@@ -91,7 +91,7 @@ def line_block(lines: Lines, records_max: int) -> RecordBlock:
 
 
 def array_block(lines: Lines, records_max: int) -> RecordBlock:
-    """Do the same for the next objects of an array. Requires: `lines` is at the end of an object."""
+    """Return the next objects of an array as a block. Requires: `lines` is at the end of an object."""
     data = bytes(lines.ahead[:BLOCK_BYTES])
     texts, numbers, ends = list[bytes](), list[int](), list[int]()
     number, start, end = lines.next_number, 0, 0

@@ -139,7 +139,7 @@ class InputPart(ABC):
     """Not a dataclass, which Dask would take apart. `identity`: all that decides its rows. `size`: its stored bytes."""
 
     format = ""
-    """That of its file, as messages show it."""
+    """The format of its file, as messages show it."""
     unit: ClassVar[str] = "row"
     """What the numbers in `ImportBatch.lines` count."""
     has_exact_expiries: ClassVar[bool] = True

@@ -43,11 +43,11 @@ class ProgressFile(ABC):
         self.path = None if path is None else Path(path)
         self.rows = Counter[str]()
         self.expired = Counter[str]()
-        """Both are by the id of a part, and include the run that was resumed."""
+        """`rows` and `expired` are by the id of a part, and include the run that was resumed."""
         self.rows_before = 0
         self._note = note
         self._has_stale_owners = False
-        """Those of an earlier run stay until this one records anything, since its options may be mistyped."""
+        """Whether an earlier run's owners are stored. They stay until this run, maybe mistyped, records anything."""
 
     @abstractmethod
     def start(self, found: ImportInput, rules: RowRules, keyspace: str, *, resume: bool) -> list[InputPart]:

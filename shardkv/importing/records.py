@@ -183,7 +183,7 @@ class RecordBuilder(ABC):
         cells = rules.cells
         history = table.definition.history
         self._number = 0
-        """That of the current line or row."""
+        """The number of the current line or row."""
         self._schema = schema_of(table)
         self._cells = cells
         self._spreadsheet: bool | None = False
@@ -318,7 +318,7 @@ class RecordBuilder(ABC):
                 self._lacked[name] = None
 
     def _checked_id(self, data: bytes, number: int) -> bytes:
-        """Also check that the indexes can hold the record. The put does too, but cannot name the line."""
+        """Return a record's id, and check that the indexes can hold it. The put does too, but cannot name the line."""
         try:
             record_id = self._schema.id_of(data)
             document = parse_document(data) if self._unchecked else {}

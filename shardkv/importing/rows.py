@@ -191,7 +191,7 @@ class KeyTemplate:
         return warnings
 
     def order_warning(self, name: str, spec: str, text: str, place: str) -> list[str]:
-        """Do the same for one formatted number of a column in `padded`."""
+        """Return the warning, if any, that one formatted number of a column in `padded` sorts wrongly."""
         problem = self.padded[name, spec].problem([text])
         if not problem:
             return []

@@ -39,7 +39,7 @@ BUILD_SUFFIX = ".shardkv-load"
 PROGRESS_SUFFIX = ".shardkv-progress"
 SKIPPED_SUFFIXES = ("_$folder$", ".crc", BUILD_SUFFIX, PROGRESS_SUFFIX, f"{PROGRESS_SUFFIX}.tmp")
 NEVER_EMPTY = (".parquet", ".parq", ".pq", ".arrow", ".feather", ".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz")
-"""Such a file has bytes even if it has no rows."""
+"""The suffixes of files that have bytes even if they have no rows."""
 BINARY_FORMATS = ("parquet", "arrow")
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 PROSE = re.compile(r"(?i)(readme|licen[cs]e|notice|changelog|citation)(\.txt)?|.*\.(md|rst|html|pdf|cff|ya?ml)")

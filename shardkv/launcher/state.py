@@ -36,7 +36,7 @@ from shardkv.errors import StorageError, UnsupportedFormat
 
 FORMAT = 1
 FORMAT_ADOPTED = 2
-"""Of `cluster.json`, once `host up --adopt` has begun. No launcher starts then."""
+"""The format of `cluster.json`, once `host up --adopt` has begun. No launcher starts then."""
 
 
 class ClusterPaths:
@@ -123,7 +123,7 @@ class ProcessRecord(msgspec.Struct, kw_only=True):
     """When it was started, as returned by `birth_of`."""
     state: str
     address: str = ""
-    """Its last known address."""
+    """The last known address of the process."""
     restarts: int = 0
     problem: str = ""
     """Why it last ended, with the last line of its log."""

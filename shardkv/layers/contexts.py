@@ -64,17 +64,17 @@ class StoreContext(_StateKeeper):
     is_embedded: bool = False
     """No other process uses its keys, and a call costs no round trip."""
     can_watch: bool = False
-    """It has the `watch` of a client."""
+    """Whether the store has the `watch` of a client."""
     can_move: bool = False
-    """It has the `_move` of a client."""
+    """Whether the store has the `_move` of a client."""
     can_follow: bool = False
-    """It has the `_follow` of a client."""
+    """Whether the store has the `_follow` of a client."""
     is_range: Callable[[], bool] = field(default=bool)
     """Returns whether it knows that its keyspace is partitioned by range. Only a hint: that can change."""
     takes_timeouts: bool = False
-    """Its calls take `timeout`."""
+    """Whether the store's calls take `timeout`."""
     orders_lock_waiters: bool = False
-    """It has `_ask_lock_position`."""
+    """Whether the store has `_ask_lock_position`."""
     trace_parent: Callable[[], str] = field(default=str)
     """Returns the W3C `traceparent` of the current span; empty without tracing."""
     lock_wakeups: LockWakeups | None = None

@@ -37,7 +37,7 @@ from shardkv.wire.messages import Context, Kind, Op, raw
 
 CTX = 1
 REQUEST_ID = 2
-"""Of every exchange: the next one is sent when this one is answered."""
+"""The request id of every exchange: the next one is sent when this one is answered."""
 DEADLINE_MS = 5_000
 """What our clients ask for by default."""
 CHECK_EVERY = 64

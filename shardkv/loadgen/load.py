@@ -93,7 +93,7 @@ class Figures(msgspec.Struct, kw_only=True):
     p999_us: float = 0.0
     """Until the last of `depth` requests was answered."""
     cpu_us: dict[str, float] = {}
-    """Of each watched process, for an operation."""
+    """The CPU time per operation of each watched process."""
     problem: str | None = None
     """Why these figures are void: a wrong reply, a broken connection."""
 

@@ -37,7 +37,7 @@ from shardkv.locks.waiting import LockWaiter, WaitPrimitives, WantedLock, holder
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
-"""Of an automatic extension. A lock with a long TTL then has time for further tries."""
+"""The timeout of an automatic extension. A lock with a long TTL then has time for further tries."""
 
 log = logging.getLogger("shardkv.locks")
 
@@ -264,7 +264,7 @@ class _Lock[Store: _Store[Any, Any, Any]]:
         return held.is_wanted and held.until - time.monotonic() < self.ttl * 0.7
 
     def _extension_timeout(self) -> dict[str, Any]:
-        """It leaves time for another try before `check` fails. It is fixed, so extensions share their windows."""
+        """Return a timeout that allows another try before `check` fails. It is fixed, so extensions share windows."""
         return {"timeout": min(self.ttl / 2, EXTEND_TIMEOUT_S)} if context_of(self._store).takes_timeouts else {}
 
     @contextmanager
@@ -360,7 +360,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
         held.stop_extending = call_later(self._until_extension_s(held), start)
 
     def _extend_if_due(self, held: _Acquisition) -> float | None:
-        """Return the time until the next call; None: there is none."""
+        """Extend the lock if that is due. Return the time until the next call; None: there is none."""
         with held.mutex:
             make_calls(self._extending_if_due(held))
         return self._until_extension_s(held) if held.is_wanted else None
@@ -435,7 +435,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
         return self._creator if creator is None or hasattr(creator, "get_coro") else None
 
     async def _extend_if_due(self, held: _Acquisition) -> float | None:
-        """Return the time until the next call; None: there is none."""
+        """Extend the lock if that is due. Return the time until the next call; None: there is none."""
         async with held.mutex:
             await await_calls(self._extending_if_due(held))
         return self._until_extension_s(held) if held.is_wanted else None

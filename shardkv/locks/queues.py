@@ -16,7 +16,7 @@ GRACE_S = 0.5
 ASK_INTERVAL_S = 30.0
 """A waiter asks at least this often while the lock is held. It is forgotten after three such times."""
 WAITERS_MAX = 100_000
-"""Of all locks together. Beyond it, the waiter that has been silent for the longest is forgotten."""
+"""The waiters of all locks together. Beyond it, the waiter that has been silent for the longest is forgotten."""
 
 
 class _Waiter(NamedTuple):

@@ -44,7 +44,7 @@ WATCH_KEEP_S = 10
 WATCH_TIMEOUT_S = 2.0
 WAITER_BYTES = 16
 ACTIVE_WAITERS = 3
-"""Of one client for one lock. More than one, so that the next is queued in time, and passes one that is frozen."""
+"""Waiters of one client that queue for one lock. With several, the next is queued in time, and passes a frozen one."""
 LONG_WAIT_S = 10.0
 """A waiter logs the holder after this long, and whenever its wait has doubled. No TTL ends a deadlock of two blocks."""
 

@@ -27,7 +27,7 @@ from shardkv.wire.spans import next_prefix
 from shardkv.write_batch import pack_text
 
 _BEFORE_NAME = b"log.1:{"
-"""It has the number of the format. Never renumber."""
+"""The start of every key of a log, with the number of the format. Never renumber."""
 _AFTER_NAME = b"}:"
 _POSITION = re.compile(r"[0-9a-f]{28}")
 ORIGIN = "0" * 28

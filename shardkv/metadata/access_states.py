@@ -37,7 +37,7 @@ class AccessStates:
         """Why processes have not loaded their changed TLS files, as of the last `certificates`."""
         self.secret_ids: dict[str, list[str]] = {}
         self.secret_problems: dict[str, str] = {}
-        """As of the same call."""
+        """`secret_ids` and `secret_problems` are as of the last `certificates`."""
         self._fresh_until = 0.0
         self._tasks = Tasks()
         self._asked_again: set[str] = set()

@@ -152,7 +152,7 @@ RETRY_S = 1.0
 BUSY_ROUND_S = 1.0
 """Interval of polls and rounds while jobs or changes are in progress."""
 IDLE_ROUND_S = 5.0
-"""The same interval otherwise; well below `ControllerSettings.away_ms`."""
+"""Interval of polls and rounds while nothing is in progress; well below `ControllerSettings.away_ms`."""
 GATHERED_POLL_S = 0.75
 """Interval of polls while the primaries are gathered. Nodes measure their load each second, and no peak is missed."""
 
@@ -217,7 +217,7 @@ class ControlLoop:
         large_shards: dict[str, set[int]] = {}
         """By node: the range shards that may be large enough to split."""
         newly_large: set[int] = set()
-        """Those that no round has seen. They get one at once, and another in case sizes were checked just before."""
+        """Large shards that no round has seen. They get one at once, and another in case sizes were just checked."""
         busy_nodes: set[str] = set()
         """The nodes with a shard whose split for load may soon be due."""
 

@@ -7,7 +7,7 @@ lazy import traceback
 from shardkv.errors import InvalidArgument
 
 ERROR_LENGTH_MAX = 4000
-"""Of a string, or of one exception."""
+"""The longest error text, given as a string or made of one exception."""
 CHAIN_LENGTH_MAX = 20_000
 EXCEPTIONS_MAX = 100
 

@@ -80,7 +80,7 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     format: int
     kind: str
-    """Of the payload: "bytes", "text" or "json"."""
+    """The kind of the payload: "bytes", "text" or "json"."""
     priority: int
     attempts: int
     """Takes so far, without those that were released or interrupted."""
@@ -89,15 +89,15 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_separate: bool
     """Whether the payload has its own key."""
     error: str
-    """Of a dead letter, or the start of that of the last failure."""
+    """The error of a dead letter, or the start of the error of the last failure."""
     interruptions: int = 0
     """Takes that have ended without a fault of the job, and without a release."""
     ended_leases: int = 0
-    """Those of them whose lease has ended, while its worker had other jobs too."""
+    """The interruptions in which its lease has ended, while its worker had other jobs too."""
     unique: str = ""
     """The key with which it was put, if any, until a newer job takes it from its dead letter."""
     unique_while_waiting: str = ""
-    """The same with `unique_while="waiting"`. Any rewrite of the job clears it, since the job has been taken then."""
+    """The key if it was put with `unique_while="waiting"`. Any rewrite clears it, since the job has been taken then."""
     trace: str = ""
     """The W3C `traceparent` of the span in which it was put, if its client had `tracing`."""
 

@@ -32,12 +32,12 @@ from shardkv.wire.moves import RowMove
 INLINE_BYTES_MAX = 2048
 """A larger payload gets its own key. That costs a take one more read, but the payload is written only once."""
 PUT_BYTES_MAX = 4 << 20
-"""Of one write of new jobs, unless it has only one."""
+"""The largest size of one write of new jobs, unless it has only one."""
 RETRY_ERROR_LENGTH_MAX = 200
 """Short, because it is rewritten with every change of the job."""
 LEASE_ENDED = "The lease ended before the job was finished. Its worker has died, or was too slow."
 NO_ROOM = "The keyspace had no room for the error of this job."
-"""It is shorter than the key of the lease, so a dead letter with it is smaller than its running job."""
+"""This text is shorter than the key of the lease, so a dead letter with it is smaller than its running job."""
 
 
 class JobChange(Struct, gc=False):

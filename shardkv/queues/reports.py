@@ -42,7 +42,7 @@ class JobInfo[Payload = Any]:
         self.id: str = job.id.decode()
         """The id that `put` returned."""
         self.state: JobState = state
-        """Its state, as `QueueCounts` defines them."""
+        """The job's state, as `QueueCounts` defines them."""
         self.priority: int = job.header.priority
         """From 0 to 255; higher ones are taken first."""
         self.attempts: int = job.header.attempts

@@ -57,7 +57,7 @@ ADDRESS_CHECK_S = 0.3
 HANDOVER_VARIABLE = "SHARDKV_NODE_HANDOVER_SECONDS"
 """How long a stopping node may try to hand over its shards."""
 HANDOVER_S = 3.0
-"""Its default, for a supervisor that may kill the node after ten seconds."""
+"""The default time for handovers at a stop, for a supervisor that may kill the node after ten seconds."""
 
 
 class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,7 +80,7 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     zone: str = ""
     limits: Limits
     reserved_connections: int | None = None
-    """As in `Server`."""
+    """Connections beyond the limit, for the cluster's own processes. None: open files do not restrict them."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.name!r}>"  # without the secret

@@ -448,7 +448,7 @@ class Applier:
                     self._copy_earlier_mark(name)
 
     def _copy_earlier_mark(self, name: str) -> None:
-        """Its mark cannot be restored. In a replicated bucket, the newest one may never be (Y15)."""
+        """Copy an earlier mark if the chosen one cannot be restored, as in a bucket that lags (Y15)."""
         position = self.positions.keyspaces[name]
         earlier = before_gap(self.source.objects, stored_as(position.copy))
         reached = stored_as(position.mark) if position.mark else None

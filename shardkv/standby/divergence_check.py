@@ -32,7 +32,7 @@ def reason_to_pause(positions: Positions, marks: LastMarks, role: RoleDocument, 
 
 
 def _continues_a_series(positions: Positions, marks: LastMarks) -> bool:
-    """If so, `follow` has had the proof (F17)."""
+    """Return whether the source continues a series that the standby has. Then `follow` has had the proof (F17)."""
     reached = {stored_as(each.mark).series for each in positions.keyspaces.values() if each.mark}
     ends = [end for end in marks.ends.values() if end.stored.series in reached]
     return any(end.last_ms >= marks.newest_end.stored.taken_ms for end in ends)

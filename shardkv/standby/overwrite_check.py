@@ -61,7 +61,7 @@ class OverwriteCheck:
         self._check_no_own_rehearsal()
 
     def _check_followed_source(self) -> None:
-        """Its standbys rely on it. Old marks do not show whether the other cluster has become one of them."""
+        """Require new marks of the other cluster. Old ones do not show if it has become a standby of this one."""
         self._wait_for_fresh_marks(self._site.cluster.timeout_s)
         if not self._are_fresh:
             raise InvalidArgument(

@@ -51,13 +51,13 @@ class _OtherSite:
     has_new_data: bool = False
     """Whether the time of its data has changed since the last read."""
     term: int = 0
-    """As in the mark with its role."""
+    """The term in the mark that has its role."""
     series: frozenset[str] = frozenset()
-    """Those of its ends then. A restore starts new ones, and raises its term."""
+    """The series of its ends at that time. A restore starts new ones, and raises its term."""
 
 
 class PeerMonitor:
-    """Its methods raise the errors of the cluster and of the location. Create a new one after a time as a standby."""
+    """Watches the other site. Create a new one after a time as a standby. Raises the errors of cluster and location."""
 
     def __init__(self, site: SiteAccess, location: Location) -> None:
         self._site = site

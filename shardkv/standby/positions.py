@@ -28,13 +28,13 @@ class KeyspacePosition(msgspec.Struct, omit_defaults=True):
     taken_ms: int = 0
     """The last time at which the source was known to be as in that mark."""
     identity: Identity = (0, 0)
-    """Of the standby's keyspace. With another one, it was replaced or has lost data."""
+    """The identity of the standby's keyspace. With another one, it was replaced or has lost data."""
     goal: str = ""
-    """It may have some of the changes up to this mark."""
+    """The keyspace may have some of the changes up to this mark."""
     copy: str = ""
     """A restore of this mark may replace it."""
     revision: int = 0
-    """As in that mark."""
+    """The revision of the source's metadata at the mark that the keyspace has."""
     expiries: tuple[int, int] | None = None
     """The first and the last expiry that its keys may have. (0, 0): they have none. None: unknown."""
     early_ms: int = 0
@@ -61,7 +61,7 @@ class Positions(msgspec.Struct, omit_defaults=True):
     format: int
     keyspaces: dict[str, KeyspacePosition] = {}
     steps: int = 0
-    """As in the summary."""
+    """Rises before the data of a keyspace leaves its moment. The summary repeats it."""
     is_complete: bool = False
     """Whether it has had all keyspaces once."""
     source_ms: int = 0
@@ -70,18 +70,18 @@ class Positions(msgspec.Struct, omit_defaults=True):
     existing: list[str] = []
     term: int = 0
     caches: list[str] = []
-    """Those that came from the source."""
+    """The caches that came from the source."""
     dropped: dict[str, int] = {}
     """The series of deleted keyspaces, with their last times. They do not count for a new keyspace of that name."""
     revision: int = 0
-    """As in the newest mark."""
+    """The revision of the source's metadata at the newest mark."""
     early: EarlyExpiry | None = None
     is_held: bool = False
     """Whether it keeps its data, since its source is a standby that is rehearsing or has no complete copy."""
     paused_for: str = ""
     """Why it keeps its data until the operator decides (Y18). It is then held too."""
     starts: KnownStarts | None = None
-    """Of the source's nodes, as in the newest mark."""
+    """The starts of the source's nodes, as in the newest mark."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:

@@ -7,7 +7,7 @@ class Promotion(msgspec.Struct, frozen=True):
     """A cluster that has started to take writes."""
 
     cluster_id: str
-    """Its id."""
+    """The id of the promoted cluster."""
     source: str
     """The id of the cluster that took the writes before."""
     taken_ms: int

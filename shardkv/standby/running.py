@@ -33,7 +33,7 @@ PAUSE_SHARE = 0.1
 PAUSE_MIN_S = 0.2
 """The time between two looks at the location. A snapshot must fit into it (Y4)."""
 WAIT_S = 1.0
-"""The same for the role, while there is nothing to apply."""
+"""The time between two looks at the role, while there is nothing to apply."""
 RETRY_MAX_S = 10.0
 FINAL_ERRORS = (AuthError, ClientClosed, ClusterMismatch, UnsupportedFormat)
 

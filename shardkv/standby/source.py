@@ -60,7 +60,7 @@ class LastMarks:
     late: dict[str, int]
     """By keyspace: the time of a later moment, which has not arrived."""
     starts: KnownStarts | None = None
-    """Those of the newest mark."""
+    """The node starts of the newest mark."""
     undone: frozenset[str] = frozenset()
     """The series whose changes the source has lost (F18). `ends` has none of them."""
 
@@ -127,7 +127,7 @@ class StandbySource:
         self._bodies: dict[str, bytes] = {}
         """The objects that were read in this round, as far as they fit."""
         self._checked: dict[str, Iterable[tuple[str, list[Change]]]] = {}
-        """The same after `fetch`, still compressed."""
+        """The objects that `fetch` has checked, still compressed."""
         self._body_bytes = 0
         self._lasting: set[str] = set()
         self._chains: dict[str, list[Stored]] = {}

@@ -27,7 +27,7 @@ _version_of, _key_of, _expiry_of, _value_of = map(itemgetter, range(4))
 
 
 class ApplierStep:
-    """It reads its objects first, so that a lost location rarely leaves half a moment. Raises BackupDamage for a gap.
+    """A step reads its objects first, so a lost location rarely leaves half a moment. Raises BackupDamage for a gap.
 
     `ahead`: the result of the step that has reached the position, if it is known.
     """

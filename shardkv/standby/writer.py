@@ -130,7 +130,7 @@ class SoleWriter:
         self.role_before, self.role = site.change_role(lambda role: replace(decide(role), writer=self.id))
         self.cluster = dataclasses.replace(site.cluster, connection=_WriterConnection(site.cluster.connection, self.id))
         self._sessions = SessionPool()
-        """Of all its clients. A second pool would repeat write ids, and nodes would skip those writes as retries."""
+        """Shared by all its clients. A second pool would repeat write ids, and nodes would skip those as retries."""
         self._sessions._client = self.id
         self._clients: dict[str, Client[bytes]] = {}
         self.positions = self._new_client(self.role.keyspace)
@@ -234,7 +234,7 @@ class SoleWriter:
             self._positions_version = requests.version_of(call)
 
     def drop_range(self, keyspace: str, start: bytes, stop: bytes | None) -> None:
-        """It does not wait for absent replicas, since all later changes wait for it."""
+        """Drop a range without waiting for absent replicas, since all later changes wait for the drop."""
         number = self.cluster.change("drop_range", keyspace=keyspace, start=start, stop=stop, force=True)["job"]
         while not (job := self.site.job(number)).ended:
             self.check()

@@ -50,7 +50,7 @@ class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
     """A field of a key or an index."""
 
     name: str
-    """Its name in the JSON of a record."""
+    """The field's name in the JSON of a record."""
     kind: str
     default: str = NONE
     """The part for an object that lacks the field, or the last name of the path."""

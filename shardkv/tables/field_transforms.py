@@ -13,7 +13,7 @@ from typing import Any
 from shardkv.tables.shapes import DeclaredField, options_of
 
 _TEXT_OPTIONS = ("to_lower", "to_upper", "strip_whitespace")
-"""Of pydantic's `StringConstraints`, and with "str_" of a model's configuration."""
+"""The options of pydantic's `StringConstraints` that change a text, and with "str_" of a model's configuration."""
 _HOOKS = ("__post_init__", "model_post_init")
 
 

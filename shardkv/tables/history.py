@@ -51,9 +51,9 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     choices: dict[str, tuple[str | int, ...]] = {}
     """By field of the record: the values that the enums and literals of all types allow. Empty: one allows any."""
     forms: dict[str, tuple[JsonForm, ...]] = {}
-    """Likewise, the JSON that the fields of the kind "json" can have."""
+    """By field of the kind "json": the JSON that it can have in any type. Empty: one allows any."""
     exact_forms: dict[str, tuple[JsonForm, ...]] = {}
-    """Likewise, where exact forms say more: for fields of the kind "text", which may be bytes, and for some others."""
+    """By field, where they say more than `forms`: for the kind "text", which may be bytes, and for some others."""
 
     def with_choices(self, fields: Collection[str], own: Mapping[str, tuple[str | int, ...]]) -> TypeHistory:
         """Return the history that allows the values of a type's fields; itself if it does. Choices only ever widen."""

@@ -70,9 +70,9 @@ class JsonShape:
     arrays: list[ObjectShape] = field(default_factory=list)
     """The classes that are stored as arrays. They take precedence over `items`."""
     items: JsonShape | None = None
-    """Of the items, if it may be a list."""
+    """The shape of the items, if it may be a list."""
     values: JsonShape | None = None
-    """Of the values, if it may be a mapping."""
+    """The shape of the values, if it may be a mapping."""
 
     def classes_for(self, value: Any) -> list[ObjectShape]:
         return self.objects if isinstance(value, dict) else self.arrays if isinstance(value, list) else []

@@ -18,7 +18,7 @@ from shardkv.tables.shapes import JsonShape, ObjectShape, by_name
 USE_LATER_TYPE = "Write it with the later record type, or erase its fields: pass removed or drop_unknown to Table."
 
 EXACT_JSON = msgspec.json.Decoder(float_hook=msgspec.Raw)
-"""It keeps every digit of a number."""
+"""A decoder that keeps every digit of a number."""
 
 Steps = tuple[str, ...]
 """The names that lead from a record to a field. The items of lists and dicts add no step."""

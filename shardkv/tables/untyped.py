@@ -67,7 +67,7 @@ class _JsonCodec:
 
 
 class _UntypedSchema(TableSchema[bytes]):
-    """It reads every field just as it is stored, and never enters the history."""
+    """A schema that reads every field just as it is stored, and never enters the history."""
 
     def __init__(self, name: str, definition: TableDefinition) -> None:
         self.name = name

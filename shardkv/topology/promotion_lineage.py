@@ -17,14 +17,14 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where it stores its changes. Empty: unknown."""
     changes: int = 0
     tag: bytes = b""
-    """Both from the `MarkedRole` of its last known mark. A source of 0.8.0 judges a record by them."""
+    """`changes` and `tag` are from the role in its last known mark. A source of 0.8.0 judges a record by them."""
 
 
 class Upstream(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a standby takes over with a promotion."""
 
     origins: list[Origin] = []
-    """Its source comes first."""
+    """The clusters whose data the standby has, starting with its source."""
     state: str = ""
     """The role of the last origin, or `rehearsal`. Empty: unknown."""
     term: int = 0
@@ -32,9 +32,9 @@ class Upstream(msgspec.Struct, frozen=True, omit_defaults=True):
     ancestors: list[str] = []
     taken_over: dict[str, int] = {}
     settled: list[str] = []
-    """These three are as in a `RoleDocument`, and include the origins themselves."""
+    """`ancestors`, `taken_over` and `settled` are as in a `RoleDocument`, and include the origins themselves."""
     tested: list[str] = []
-    """As in a `RoleDocument`."""
+    """The clusters from which its data stems only through a rehearsal, as in a `RoleDocument`."""
 
 
 class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -69,13 +69,13 @@ class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 SUCCESSOR = "successor"
-"""Its promotion has replaced this cluster."""
+"""The rival's promotion has replaced this cluster."""
 SIBLING = "sibling"
-"""Its promotion has replaced the same source as that of this cluster."""
+"""The rival's promotion has replaced the same source as that of this cluster."""
 IGNORED = "ignored"
-"""Its promotion names this cluster, but the rule of 0.8.0 applies, and ignores it."""
+"""The rival's promotion names this cluster, but the rule of 0.8.0 applies, and ignores it."""
 SEEN = "seen"
-"""Its marks have shown it writable."""
+"""The rival's marks have shown it writable."""
 
 
 class Rival(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -87,7 +87,7 @@ class Rival(msgspec.Struct, frozen=True, omit_defaults=True):
     promotion: str = ""
     """The id of its promotion. Empty for SEEN."""
     term: int = 0
-    """Of that promotion. 0: it was made by 0.8.0."""
+    """The term of its promotion. 0: it was made by 0.8.0."""
     is_writable: bool = True
     """False once its marks have shown it read-only."""
     is_dismissed: bool = False

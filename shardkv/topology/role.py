@@ -21,7 +21,7 @@ WRITER_MARK = b"\xffsole"
 """How the id of each `writer` starts, so that a writable cluster can tell an ended one from a program."""
 SUMMARY_ROW = b"{standby}summary"
 AGE_ROW = SUMMARY_ROW + b" age"
-"""It follows the summary, so one scan reads both."""
+"""This key follows that of the summary, so one scan reads both."""
 RIVALS_KEPT = 16
 SETTLED_KEPT = 4 * RIVALS_KEPT
 
@@ -56,9 +56,9 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     was_source: bool = False
     """Whether programs may know its id from a time before it became a standby."""
     users: list[str] = []
-    """Those that it has in common with a source. As a standby, it removes each one that its source no longer has."""
+    """The users that it has in common with a source. As a standby, it removes those that its source no longer has."""
     promotion: PromotionClaim | None = None
-    """Its own, unless it has been a standby since. 0.8.0 drops this field and the next ones when it stores a role."""
+    """The cluster's promotion, unless it has been a standby since. 0.8.0 drops this field and the next ones."""
     taken_over: dict[str, int] = {}
     """By ancestor: a term that is at least that of the promotions that this cluster has taken over from."""
     settled: list[str] = []
@@ -104,7 +104,7 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def promotion_locations(self) -> list[str]:
-        """Its own locations whose marks may show its promotion."""
+        """The cluster's own locations whose marks may show its promotion."""
         return [] if self.promotion is None else [*dict.fromkeys([*self.promotion.shown_in, *self.followed_into])]
 
     def successors(self, upstream: Upstream) -> list[Rival]:
@@ -180,7 +180,7 @@ class StandbySummary(msgspec.Struct, frozen=True):
     between: list[str] = []
     """The keyspaces that may have half a moment."""
     copying: list[str] = []
-    """Those that are being copied from a backup."""
+    """The keyspaces that are being copied from a backup."""
     taken_ms: int = 0
     """The source's time of the keyspace that is furthest behind. 0: the first copy is not complete."""
     has_source_yielded: bool = False
@@ -192,7 +192,7 @@ class StandbySummary(msgspec.Struct, frozen=True):
     early: EarlyExpiry | None = None
     is_held: bool = False
     paused_for: str = ""
-    """Both as in the positions."""
+    """`is_held` and `paused_for` are copies of the applier's `Positions`."""
     age_ms: int | None = None
     """Not stored: its reader adds this from AGE_ROW. None: unknown."""
 

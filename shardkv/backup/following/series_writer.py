@@ -150,7 +150,7 @@ class SeriesWriter:
         self._watch: Watch[bytes, bytes] | None = None
         self.reader = tagged(reader_of(context.objects.location, predecessor), context.tag)
         self.untagged_reader = b""
-        """That of the earlier release whose series it continues, until its hold is ended."""
+        """The reader of the earlier release whose series it continues, until its hold is ended."""
         self._cursor = self._first_cursor()
         self._stored_cursor = ""
         self._buffer = ChangeBuffer()

@@ -74,7 +74,7 @@ _UNDECODABLE = (msgspec.MsgspecError, zstandard.ZstdError, ValueError, Recursion
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 Change = tuple[_Natural, bytes, _Natural, bytes | None]
 Identity = tuple[int, int]
-"""Of a keyspace: the id of its first shard, and the highest `term_min`, which rises with a restore or a loss."""
+"""The id of a keyspace's first shard, and its highest `term_min`, which rises with a restore or a loss."""
 _decode_frame = msgspec.msgpack.Decoder(
     tuple[str, Annotated[list[Change], msgspec.Meta(max_length=FRAME_CHANGES_MAX)]]
 ).decode
@@ -130,7 +130,7 @@ class Versions(msgspec.Struct, frozen=True):
     starts: list[TopologyBound]
     last: list[int]
     shards: list[int] = []
-    """Their ids, which only rise too. A drop takes no version, but shows in them. Empty: before format 3."""
+    """The shards' ids, which only rise too. A drop takes no version, but shows in them. Empty: before format 3."""
 
     def __post_init__(self) -> None:
         lowest = 0 if self.partition == "hash" else b""
@@ -177,7 +177,7 @@ class ShardDrop(msgspec.Struct, frozen=True, array_like=True):
     child: int
     version: int
     first: int
-    """Both as in a `StoredDrop`."""
+    """`version` and `first` mean what the versions and `first` of a `StoredDrop` do."""
 
 
 class StoredDrop(msgspec.Struct, frozen=True):
@@ -268,26 +268,26 @@ class Mark(msgspec.Struct, frozen=True):
     first: int
     """The number of the first object that was written after the cut. Earlier ones have no change beyond this mark."""
     term: int
-    """As in a manifest."""
+    """The highest store term of the nodes, as in a manifest."""
     keyspaces: dict[str, Versions]
     existing: list[str] | None = None
     """All keyspaces that the cluster had, whether or not they were followed or available. None: format 1."""
     losses: list[Loss] | None = None
     """The accepted losses of its keyspace that were not put back. None: unknown."""
     drops: list[StoredDrop] = []
-    """Those whose jobs have ended since the previous mark. They are complete."""
+    """The drops whose jobs have ended since the previous mark. They are complete."""
     dropping: list[StoredDrop] = []
     """What the unfinished jobs have dropped so far."""
     definition: KeyspaceDocument | None = None
-    """Its keyspace, with the replicas and the maximum size. None: before format 3."""
+    """The document of its keyspace, with the replicas and the maximum size. None: before format 3."""
     documents: dict[str, bytes] | None = None
     """All users, the settings, and the keyspaces that are caches, by their keys in the metadata store."""
     documents_in: str = ""
-    """Instead, if they are unchanged: the object whose mark has them. `prune` keeps it: its `backup` is the same."""
+    """If `documents` are unchanged: the object that has them. `prune` keeps it, since its `backup` is the same."""
     role: MarkedRole | None = None
-    """As of before the cut. None: before format 3."""
+    """The cluster's role before the cut. None: before format 3."""
     revision: int = 0
-    """Of the metadata at the cut. It orders the marks of different series, which clocks cannot. 0: up to 0.8.0."""
+    """The revision of the metadata. It orders the marks of different series, which clocks cannot. 0: up to 0.8.0."""
     source_ms: int | None = None
     """In a standby: the `taken_ms` of its summary, which is the real time of its data."""
 
@@ -304,7 +304,7 @@ class ChangesHeader(msgspec.Struct, frozen=True):
     """For each keyspace, where its watch continues after this object."""
     mark: Mark | None
     sha256: str = ""
-    """Of the frames."""
+    """The hash of the frames."""
     open_drops: list[ShardDrop] = []
     """The drops before the cursor that are in the `drops` of no mark yet."""
     last_drops: int = 0
@@ -312,7 +312,7 @@ class ChangesHeader(msgspec.Struct, frozen=True):
     has_all_rows: bool = False
     """Whether the first object of the series has all rows that its keyspace had then, as changes."""
     starts: KnownStarts | None = None
-    """As of after its changes were read (F17). None: it or the nodes are of 0.9.0 or earlier."""
+    """The node starts, read after its changes (F17). None: it or the nodes are of 0.9.0 or earlier."""
 
 
 def encode_frame(data: bytes) -> bytes:

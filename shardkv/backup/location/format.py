@@ -133,7 +133,7 @@ class SavedShard(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> int:
-        """Its id in the cluster that it was saved from. 0: it had none. Raises BackupDamage."""
+        """The shard's id in the cluster that it was saved from. 0: it had none. Raises BackupDamage."""
         label = parse_label(self._fields().label)
         return 0 if label is None else label.shard
 
@@ -147,7 +147,7 @@ class SavedShard(msgspec.Struct, frozen=True):
 
     @property
     def last_version(self) -> int:
-        """It has the writes of its keys up to this version, and no later one. Raises BackupDamage."""
+        """The shard has the writes of its keys up to this version, and no later one. Raises BackupDamage."""
         return self._fields().last_version
 
     def layout_up_to(self, version: int) -> bytes:
@@ -206,7 +206,7 @@ class SavedKeyspace(msgspec.Struct, frozen=True):
     losses: list[Loss] = []
     """The accepted losses that were not put back."""
     limit: SizeLimit | None = None
-    """Its maximum size. A restore names it, but never sets it: the data might not survive that."""
+    """The keyspace's maximum size. A restore names it, but never sets it: the data might not survive that."""
 
     def __post_init__(self) -> None:
         starts = [0 if self.partition == "hash" else b"", *(shard.stop for shard in self.shards)]
@@ -234,7 +234,7 @@ class Manifest(msgspec.Struct, frozen=True):
     is_interim: bool = False
     """Whether `follow` took it of the unprotected keyspaces alone, ahead of a whole one."""
     starts: KnownStarts | None = None
-    """They tell it from the backup of a copy of the cluster. None: it or the nodes are of 0.9.0 or earlier."""
+    """The node starts, which tell it from the backup of a clone. None: it or the nodes are of 0.9.0 or earlier."""
 
     @property
     def files(self) -> dict[str, SavedFile]:

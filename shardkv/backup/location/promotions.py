@@ -37,10 +37,10 @@ class PromotionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     standby: ClusterId
     changes: int
     tag: bytes
-    """Both as in an `Origin`."""
+    """`changes` and `tag` come from the source's last known mark, as in an `Origin`."""
     id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{0,64}\Z")] = ""
     term: int = 0
-    """Both as in a `PromotionClaim`. A record of 0.8.0 has neither."""
+    """`id` and `term` identify the promotion, as in its `PromotionClaim`. A record of 0.8.0 has neither."""
 
     @classmethod
     def of_claim(cls, claim: PromotionClaim, standby: str, origin: Origin) -> PromotionRecord:
@@ -66,12 +66,12 @@ class PromotionRecords:
         self._list_at = -inf
         self.standing: list[PromotionRecord] = []
         self.withdrawn: list[PromotionRecord] = []
-        """Both as of the last `refresh`, in the order of their terms."""
+        """The standing and the withdrawn records are as of the last `refresh`, in the order of their terms."""
         self.problem: StorageError | None = None
         """Why they may lack a record. One that is unreadable must not hide the others."""
 
     def refresh(self, *, lists: bool = False) -> None:
-        """It makes one request, unless the newest record has changed or a listing is due."""
+        """Read the records again. That takes one request, unless the newest record has changed or a listing is due."""
         self.problem = None
         newest = self._try_read(f"{PROMOTED}/{self._source}")
         if lists or newest != self._newest or time.monotonic() >= self._list_at:
@@ -147,7 +147,7 @@ def _write(objects: Objects, name: str, record: PromotionRecord) -> None:
 
 
 def _encode(record: PromotionRecord) -> bytes:
-    """Also checks the ids, which may come from a location, and become a path."""
+    """Encode a record, and check its ids: they may come from a location, and become a path."""
     data = FIRST_LINE + msgspec.json.encode(record) + b"\n"
     _decode(data, "The record of this promotion")
     return data

@@ -203,7 +203,7 @@ class Bucket:
             yield
 
     def being_read(self, ids: list[str]) -> set[str]:
-        """Also deletes the leases that have expired."""
+        """Return the backups among `ids` that have a reader, and delete the leases that have expired."""
         names = [*filter(None, map(READER_NAME.fullmatch, self.sizes(READERS)))]
         try:
             server_s = server_time(self._requests) if names else 0.0

@@ -71,7 +71,7 @@ def _try_listing(requests: Requests, name: str, sizes: Callable[[str], dict[str,
 
 
 def _try_conditions(requests: Requests, name: str) -> Iterator[str]:
-    """Both puts must be refused."""
+    """Yield a problem unless the server refuses two puts whose conditions do not hold."""
     store = requests.store
     for put in (
         lambda: store.put(name, CONTENTS, mode="create"),

@@ -41,18 +41,18 @@ class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last mark of a series."""
 
     name: str
-    """Of its object."""
+    """The name of the object that has it."""
     backup: str
-    """As in the mark."""
+    """The backup that the mark names."""
     quiet_ms: int = 0
     """The keyspace was still unchanged at this time."""
     source_ms: int | None = None
-    """As in a mark, for the last cut. 0.8.0 stores neither this nor the next fields."""
+    """The `source_ms` of a mark, for the last cut. 0.8.0 stores neither this nor the next fields."""
     age_ms: int | None = 0
     """How old the data of that cut was when this record was written, by a monotonic clock. None: unknown."""
     cluster_id: str = ""
     role_changes: int = 0
-    """Both as in the object, so that a reader who needs only the role can tell when to fetch it."""
+    """`cluster_id` and `role_changes` repeat the object, so a reader of only the role can tell when to fetch it."""
     is_undone: bool = False
     """The cluster has lost changes of this series without an accepted loss (F18)."""
 

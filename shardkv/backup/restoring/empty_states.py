@@ -17,7 +17,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import Limits
 
 SHOWN_MAX = 3
-"""Of the backups, and of the moments of each kind in a recovery window."""
+"""How many backups are shown, and how many moments of each kind in a recovery window."""
 
 
 def has_other_states(choice: Choice) -> bool:

@@ -174,10 +174,10 @@ class LostKeys:
 
     losses: Sequence[Loss]
     versions: Versions
-    """Of the state."""
+    """The last version of each shard in the saved state."""
     prefix: bytes
     earlier: Sequence[LostKeys] = ()
-    """Those of earlier losses, which are put back next. This state may have stale values of them."""
+    """The keys of earlier losses, which are put back next. This state may have stale values of them."""
 
     def count(
         self, saved: Client[bytes], prove: Callable[[], None], current: Client[bytes], listeners: Listeners

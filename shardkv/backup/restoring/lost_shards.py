@@ -207,7 +207,7 @@ class LostShards:
             self.cluster.change("restore_loaded", staging=shard.keyspace, shards=[(shard.id, shard.node)])
 
     def _drop_stagings(self) -> None:
-        """It does not wait: a drop ends only once every node has answered, and the lost one may never do so."""
+        """Drop the staging keyspaces without waiting: a drop needs every node, and the lost one may never answer."""
         for keyspace, restoring in [*stagings(self.cluster.topology())]:
             if restoring.target.startswith(self._stem):
                 self.cluster.change("drop_keyspace", name=keyspace.name)

@@ -72,7 +72,7 @@ class LaterRows:
     def __init__(self, spool: Spool, after_version: int, drops: Sequence[StoredDrop] = ()) -> None:
         self.after_version = after_version
         self.drops = drops
-        """Those that came after the backup."""
+        """The drops that came after the backup."""
         self.buffered: dict[bytes, Change] = {}
         self.buffered_bytes = 0
         self._spool = spool

@@ -30,7 +30,7 @@ class KeyspaceState:
     backup: Manifest
     moment: RestorableMoment | None = None
     term_min: int = 0
-    """Of a moment: the highest `term_min` of the keyspace's shards, which is the same throughout a recovery window."""
+    """For a moment: the highest `term_min` of the keyspace's shards, which is constant in a recovery window."""
 
     @property
     def taken_ms(self) -> int:

@@ -29,7 +29,7 @@ class BackupProgress(ByteProgress):
     def __init__(self, *, quiet: bool, has_bar: bool) -> None:
         super().__init__("Starting", quiet=quiet, visible=has_bar)
         self.warnings: set[str] = set()
-        """Those that it has printed."""
+        """The warnings that it has printed."""
         self._is_behind: bool | None = None
         self._problem_at = time.monotonic() + FIRST_LINE_S
         """When the next retry may be printed."""

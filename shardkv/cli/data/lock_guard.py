@@ -29,7 +29,7 @@ STOP_GRACE_S = 5.0
 POLL_INTERVAL_S = 0.05
 WAIT_MAX_S = 3600.0
 EXIT_GUARD_FAILED, EXIT_CANNOT_RUN, EXIT_NO_COMMAND = 125, 126, 127
-"""As in shells and timeout(1)."""
+"""The exit codes that shells and timeout(1) use for these failures."""
 _ORDER = struct.Struct("@di")
 """To the guard: the time (monotonic) by which all must have ended, and a signal for the command or 0."""
 _OUT_OF_TIME = b"t"

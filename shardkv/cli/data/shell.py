@@ -35,7 +35,7 @@ OWN_COMMANDS = {
     "quit": "Leave the shell; so do `exit` and Ctrl-D.",
 }
 NOT_LISTED = {"shell", "completion", "web", "host", "meta", "node", "router", "store"}
-"""They work, but are of little use in the shell."""
+"""Commands that work, but are of little use in the shell."""
 VALUES_HELP = """The value of `put` stays as you type it, up to the options at the end of the line:
   put user:7 {"name": "Ann"} --ttl 60
   put "two words" 'these quotes are removed, and --ttl is text'"""
@@ -163,7 +163,7 @@ def _run_interactive(session: Session, target: ClientOptions) -> int:
 
 def _prompt(session: Session) -> PromptSession[str]:
     class Words(Completer):
-        """The same completion as on the command line."""
+        """Completes the words of a line, with the candidates of the command line's completion."""
 
         def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
             *before, word = typed_words(document.text_before_cursor)

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from shardkv.importing.blocks import decode_columns
 
 CHECKED_ROWS = 4
-"""Of each page, and again of its largest numbers. Comparing all digits would double the cost of a read."""
+"""Rows checked in each page, and again among its largest numbers. Comparing all would double the cost of a read."""
 
 
 class LossWarning(UserWarning):
@@ -47,7 +47,7 @@ class ColumnWarnings:
         self._unfilled = [field.name for field in fields]
         self._filled: set[str] = set()
         self.empty: set[str] = set()
-        """Also the fields of structs, with dots. Without any row, none is listed."""
+        """The columns without a value, including the fields of structs, with dots. Without any row, none is listed."""
         self.rounded: set[str] = set()
 
     def check(self, batch: pa.RecordBatch, values: list[bytes], present: set[str]) -> None:

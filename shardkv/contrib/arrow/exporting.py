@@ -65,7 +65,7 @@ class ExportProgress(NamedTuple):
     rows: int
     bytes_done: int
     bytes_total: int
-    """Both are estimates of keys and values, before compression."""
+    """`bytes_done` and `bytes_total` are estimates of keys and values, before compression."""
 
 
 class Exactness(NamedTuple):
@@ -75,7 +75,7 @@ class Exactness(NamedTuple):
     """Whether an import would read the files, and make expiring rows permanent."""
     description: ExportDescription | None = None
     table: tuple[str, TableDefinition] | None = None
-    """Both are those of a table whose records must come back exactly."""
+    """`description` and `table` are set for a table whose records must come back exactly."""
 
     def batches(self, converter: PageConverter, partition: KeyPartition) -> Iterator[pa.RecordBatch]:
         table = self.table and UntypedTable(*self.table)

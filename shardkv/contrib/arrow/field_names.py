@@ -23,7 +23,7 @@ class FieldNames:
         self._exact = whole.names.union(columns)
         """A field that has a column of its own stands for no other."""
         self._inferred = whole.inferred
-        """These match only exactly, since a sample gives each spelling its own column."""
+        """The inferred columns. They match only exactly, since a sample gives each spelling its own column."""
         named = [name for name in columns if name not in whole.inferred]
         self._wanted = {*map(folded, named)}
         self._parents = {folded(name.partition(".")[0]) for name in named if "." in name}

@@ -50,7 +50,7 @@ _OTHER_TEXT = re.compile(r"^(Invalid enum value|Expected `str` matching regex) .
 """How msgspec refuses a text that an inferred type does not accept."""
 OTHER_NAMES_MAX = 2_000
 FIRST_ROWS = 16
-"""They usually have all names, and listing those of a whole page would cost more than converting it."""
+"""The first rows usually have all names, and listing those of a whole page would cost more than converting it."""
 _TO_UTC = (
     (r"(\d) (?:UTC|Z|([+-][\d:]+))$", r"\1\2"),
     (r"^(\d{4}-\d\d-\d\d)$", r"\1T00:00:00"),
@@ -87,7 +87,7 @@ class PageConverter:
         self._complete_decoders = self._new_decoders(is_complete=True)
         self._closed_decoders: list[Callable[[bytes], Any]] = []
         self._proving_decoders = self._complete_decoders
-        """Those to try first. Their success proves that no null stands for a field with another spelling."""
+        """The decoders to try first. Their success proves that no null stands for a field with another spelling."""
         self._check_inferred = _inferred_check(schema, whole, nulls)
         self.column_warnings = ColumnWarnings(self._fields)
         self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode

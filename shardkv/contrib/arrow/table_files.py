@@ -31,7 +31,7 @@ from shardkv.limits import MIB
 from shardkv.tables.untyped import UntypedTable
 
 GROUP_BYTES = 32 * MIB
-"""Of a row group, which a task holds in memory."""
+"""The size of a row group, which a task holds in memory."""
 EXPIRY_COLUMN = pa.field(EXPIRY, pa.int64())
 EXACT_COLUMN = pa.field(EXACT_FIELDS, pa.string())
 
@@ -47,7 +47,7 @@ _DECODERS: dict[pa.DataType, msgspec.json.Decoder[Any]] = {
 
 
 class UnfitColumn(ValueError):
-    """Its argument is the name of a column whose type cannot hold a value, such as an integer of 65 bits."""
+    """A column's type cannot hold a value, such as an integer of 65 bits. The argument is the column's name."""
 
 
 def write_batches(

@@ -32,7 +32,7 @@ SENDING_TTL_S = 10.0
 COUNTERS = ("returned", "size", "added")
 KEY_LIFE = 2.0
 RENEW_AFTER = 0.5
-"""Both in TTLs of the chord. If each task renewed all parts, a chord would cost the square of its size."""
+"""KEY_LIFE and this are in TTLs of the chord. If each task renewed all parts, the cost would be quadratic."""
 
 
 class ChordProgress:

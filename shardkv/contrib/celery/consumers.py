@@ -62,9 +62,9 @@ class Delivery:
     payload: bytes | None = None
     """None: the job's payload cannot be read."""
     parts: PartsReference | None = None
-    """Of a job with a large message."""
+    """Where the parts are, if the job has a large message."""
     listener: TopicListener | None = None
-    """Its source, if that is a topic."""
+    """The listener that received the message, if it came from a topic."""
     has_receipt: bool = False
     """Whether the process that runs the task finishes the job too."""
     is_prefetched: bool = True

@@ -23,7 +23,7 @@ class QueueOrder:
         self._rotates = strategy == "round_robin"
         self._own = {prefix + name: name for name in self._names}
         self._paused_until = {name: 0.0 for name in self._names if inherits and name not in self._own}
-        """Of each inherited queue."""
+        """By inherited queue: until when the worker takes no job from it."""
         self._inherited_first_at = 0.0
         self._foreign_ids: dict[str, set[str]] = {}
 

@@ -44,7 +44,7 @@ ADVICE_FOR_SETTINGS = {
     "redis_username": _ADDRESS,
 }
 CELERY_DEFAULTS = {"redis_socket_timeout": 120.0}
-"""The other settings are false by default."""
+"""Celery's defaults that are not false."""
 
 
 @dataclass(frozen=True)

@@ -42,7 +42,7 @@ POLL_INTERVAL_MIN_S = 0.002
 POLL_SHARE = 0.1
 """A waiter pauses for this share of the time that it has waited, so polling adds at most that much to its wait."""
 POLL_TIMEOUT_S = 2.0
-"""Of a waiter's read, unless the last one has failed. In an outage, it notices its own timeout at most this late."""
+"""The timeout of a waiter's read, unless the last one failed. In an outage, the wait ends at most this late."""
 
 Meta = dict[str, Any]
 """Celery's record of a task: its `status`, `result` and more."""

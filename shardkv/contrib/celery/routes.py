@@ -60,7 +60,7 @@ class StoredBinding(msgspec.Struct, frozen=True):
     mailbox: MailboxTerms | None = None
     format: int = 1
     topic: str = ""
-    """Of a listener: publishers use this topic instead of the mailbox."""
+    """A listener's topic, which publishers use instead of the mailbox."""
     is_copy: bool = False
     """Whether it repeats another site's binding without the prefix, as 0.10.0 stores them. Publishers skip it."""
 

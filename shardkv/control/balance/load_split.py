@@ -35,7 +35,7 @@ class SampledCall(NamedTuple):
 
     tokens: Sequence[Any]
     stored: Sequence[Any]
-    """Those of keys that it has found or written."""
+    """The tokens of keys that the call has found or written."""
     is_whole: bool = False
     """Whether it costs as much on each side of a bound that it crosses, as a transaction or a short scan does."""
     is_scan: bool = False

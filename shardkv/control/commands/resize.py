@@ -39,7 +39,7 @@ class NodeChoice(NamedTuple):
     nodes: list[str]
     """The nodes that the cluster has afterward."""
     filling: list[str]
-    """Those of `nodes` that have yet to get their share of the data."""
+    """The members of `nodes` that have yet to get their share of the data."""
     leaving: list[str]
     """The nodes that are drained, including those that are draining already."""
 

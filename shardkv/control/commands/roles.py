@@ -89,7 +89,7 @@ def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dic
 
 
 def _positions_keyspace(cluster: ClusterState, name: str) -> MetaTxn:
-    """It has as many replicas as any other keyspace, and backups omit it."""
+    """Create the keyspace of the positions. It has as many replicas as any other, and backups omit it."""
     topology = cluster.topology
     assert topology.cluster is not None
     replicas = max([topology.cluster.replicas, *(each.replicas for each in topology.keyspace_documents.values())])

@@ -21,7 +21,7 @@ class User(msgspec.Struct, frozen=True):
     name: str
     """The name with which it logs in."""
     grants: list[Grant]
-    """Its rights."""
+    """The user's rights."""
     credentials: list[str]
     """`token` or `password` for each valid credential, the newest first."""
 

@@ -12,7 +12,7 @@ from shardkv.control.planning.sites import NodeSite
 LOW = 0.10
 """With less than this part of its space free, a file system nears its reserve, and shards leave it."""
 RELIEVED = 0.15
-"""They leave until this part is free."""
+"""Shards leave a nearly full disk until this part of it is free."""
 AMPLE = 0.20
 """A move that is not urgent leaves this part free. The gaps between the three keep a shard from moving back."""
 

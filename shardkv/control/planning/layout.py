@@ -40,7 +40,7 @@ class ShardLoad(msgspec.Struct, frozen=True):
     shard: int
     node: str
     bytes: int
-    """Its size before compression, by which nodes are balanced. Unlike the size on disk, it is steady."""
+    """The shard's size before compression, by which nodes are balanced. Unlike the size on disk, it is steady."""
     ops_s: float = 0.0
     followers: tuple[str, ...] = ()
     stored_bytes: int | None = None

@@ -37,7 +37,7 @@ BALANCING = {
 ROUNDS_MAX = 10
 """A rebalance plans again on its own result until nothing is left to do, at most this often."""
 ROUND_SHARDS_MAX = 2_000
-"""It does not plan again once it moves this many shards, since that would hold up the controller."""
+"""A plan gets no further round once it moves this many shards, since that would hold up the controller."""
 
 
 class Plan(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -180,7 +180,7 @@ class _Group(msgspec.Struct):
     ours: list[ShardDocument] = []
     theirs: list[ShardDocument] = []
     keyspaces: list[str] = []
-    """Those that were created, restored or dropped in one of the two."""
+    """The keyspaces that were created, restored or dropped in one of the two topologies."""
 
 
 def _groups(current: Topology, saved: Topology) -> list[_Group]:

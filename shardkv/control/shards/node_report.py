@@ -56,7 +56,7 @@ class TabletReport(msgspec.Struct, frozen=True, array_like=True):
     end: tuple[int, int] | None = None
     """The epoch and version at the end of its log. None: it does not use the replication log."""
     data_end: tuple[int, int] | None = None
-    """The same without pending first batches of epochs. None: as `end`."""
+    """The end of its log without pending first batches of epochs. None: as `end`."""
 
 
 class ChangeReport(msgspec.Struct, frozen=True):
@@ -97,9 +97,9 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     isr_expands: int = 0
     lag: list[LagReport] = []
     term: int = 0
-    """Its store term."""
+    """The node's store term."""
     clock_ms: int = 0
-    """Its expiry clock."""
+    """The node's expiry clock."""
     clocks: dict[str, int] = {}
     """Peers whose expiry clock is beyond the drift limit, and by how many milliseconds it is ahead."""
     positions: dict[int, tuple[int, int, int]] = {}
@@ -181,27 +181,27 @@ class NodeReport(msgspec.Struct, frozen=True):
     outdated: str = ""
     """What the metadata store lacks, if the node ignores it as outdated."""
     version: str = __version__
-    """Its version of shardkv."""
+    """The node's version of shardkv."""
     latency: Latency | None = None
     pressure: Pressure | None = None
     history: int | None = None
     """The rebuild counter in the topology that it has carried out. None: there is none yet."""
     tablets: list[TabletReport] = []
-    """Its tablets of shards that are in doubt, `kept` or lost."""
+    """The node's tablets of shards that are in doubt, `kept` or lost."""
     disk_full: str = ""
     """Why its store refuses writes, if it does."""
     watches: int = 0
     history_bytes: int = 0
-    """Its waiting watches, and the size of the changes that it keeps for them."""
+    """The node's waiting watches, and the size of the changes that it keeps for them."""
     shedding_history: list[int] = []
     """The shards that are still deleting inherited changes of other keys, which a move would copy."""
     locks_in_doubt: int = 0
     in_doubt_s: float = 0.0
-    """Its locks of transactions whose commit is overdue, and the age of the oldest one."""
+    """The node's locks of transactions whose commit is overdue, and the age of the oldest one."""
     disk_bytes: int | None = None
     """Size of its file system: what is used, and `free_bytes`."""
     reserve_bytes: int = 0
-    """It refuses writes while `free_bytes` is below this."""
+    """The node refuses writes while `free_bytes` is below this."""
     file_system: str = ""
     """Equal for the nodes of a host that share a file system."""
     stored_bytes: int | None = None

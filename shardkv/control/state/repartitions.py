@@ -23,7 +23,7 @@ from shardkv.wire.messages import REPARTITIONS, MetaTxn
 lazy from shardkv.control.state.cluster_state import ClusterState
 
 RANGE_SHARDS_MAX = 256
-"""Their bounds must fit into one document. Later splits of range shards are cheap."""
+"""The bounds of the new range shards must fit into one document. Later splits of range shards are cheap."""
 ROOM_FACTOR = 1.25
 """The copy needs more than its final size, for its log and its compactions."""
 

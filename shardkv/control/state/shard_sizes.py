@@ -22,9 +22,9 @@ class ShardSizes(NamedTuple):
     """Limits on the size of shards, before compression."""
 
     split_bytes: int
-    """Of one shard."""
+    """The size at which one shard is split."""
     merge_bytes: int
-    """Of two neighbors together."""
+    """The size of two neighbors together, below which they are merged."""
 
 
 class SizeLimits:

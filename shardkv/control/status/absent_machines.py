@@ -18,7 +18,7 @@ class AbsentMachine(NamedTuple):
     name: str
     nodes: "list[Node]"  # noqa: UP037
     processes: "list[Process]"  # noqa: UP037
-    """Those that do not answer either."""
+    """The machine's other processes that do not answer either."""
 
 
 def absent_machines(cluster: ClusterState, nodes: Sequence[Node], processes: Sequence[Process]) -> list[AbsentMachine]:

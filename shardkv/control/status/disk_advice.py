@@ -8,11 +8,11 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
 
 ROOM_SHARE_MIN = 0.1
-"""Of the disk, above its reserve."""
+"""The share of a disk that should be free, above its reserve."""
 PLENTY_BYTES = 10**10
 """This much room is enough for nodes that use less, also on a large disk that others have filled."""
 HISTORY_SHARE_MIN = 0.1
-"""Of what the nodes use: from here on, it is worth freeing their history."""
+"""The history's share of the space that the nodes use, from which on it is worth freeing."""
 
 
 def disk_advice(cluster: ClusterState) -> list[Advice]:

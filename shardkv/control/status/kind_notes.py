@@ -10,7 +10,7 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.status.zone_status import shown_names
 
 NOTED_SHARE = 0.2
-"""Of a core. The fetches and replies of these scans come on top of it."""
+"""The share of a core from which scans get a note. Their fetches and replies come on top of it."""
 NOTED_COMMITS_S = 100
 """For their second shard, this many commits take about as much time."""
 

@@ -17,7 +17,7 @@ def replacement(topology: Topology, address: str) -> Step | None:
 
 
 def peer_replacement(topology: Topology, address: str) -> Step | None:
-    """The same, only for a machine with etcd. It cannot be removed, and no other step brings back its member."""
+    """Return the step that replaces a machine with etcd. It cannot be removed, and nothing else restores its member."""
     peers = {host_in(meta.address) for meta in topology.metas.values()}
     return replacement(topology, address) if host_in(address) in peers else None
 

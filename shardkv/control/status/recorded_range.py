@@ -13,7 +13,7 @@ class RecordedRange(msgspec.Struct, frozen=True):
     keyspace: str
     """The name of the keyspace."""
     start: builtins.bytes
-    """Its first key."""
+    """The first key of the range."""
     stop: builtins.bytes | None
     """The key before which it ends; None: the end of the keyspace."""
     keep_ms: int

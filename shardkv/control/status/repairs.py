@@ -26,7 +26,7 @@ class Repair(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes_total: int
     """Bytes to fetch in total. For shards that it has not started yet, this is an estimate."""
     bytes_s: float
-    """Its transfer rate in the last seconds, in bytes per second. 0: it does not advance, or has all the bytes."""
+    """The transfer rate in the last seconds, in bytes per second. 0: it does not advance, or has all the bytes."""
     eta_s: float | None
     """Estimated seconds until it has all the bytes; None while it does not advance, and once it has them."""
 

@@ -46,7 +46,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     """A job that a user or the cluster itself has created, and its progress."""
 
     id: int
-    """Its number, as `shardkv job` takes it."""
+    """The job's number, as `shardkv job` takes it."""
     kind: JobKind
     """What it does: add or remove a node, rebalance, or move, split or merge shards. See also `title`."""
     state: JobState
@@ -89,7 +89,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def title(self) -> str:
-        """Its kind; or "replicas" or "repair", forms of a rebalance; or "drop" or "partition", forms of a split."""
+        """The kind; or "replicas" or "repair", forms of a rebalance; or "drop" or "partition", forms of a split."""
         return next((name for name in ("replicas", "repair", "drop", "partition") if name in self.asked), self.kind)
 
     @property
@@ -120,7 +120,7 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """A part of a keyspace: a range of keys, or in a hash keyspace a range of their hashes."""
 
     id: int
-    """Its number, as `shardkv shard` takes it."""
+    """The shard's number, as `shardkv shard` takes it."""
     keyspace: str
     """The name of its keyspace."""
     partition: Partition
@@ -138,7 +138,7 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     ops_s: float | None = None
     """Keys read or written per second, recently; None if its primary does not report."""
     change: ChangeStatus | None = None
-    """Its move, split or merge in progress, if any."""
+    """The shard's move, split or merge in progress, if any."""
     problem: str = ""
     """Why its last change was aborted; empty if it was not."""
     replicas: list[ReplicaStatus] = []
@@ -151,7 +151,7 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """A keyspace and its size."""
 
     name: str
-    """Its name."""
+    """The keyspace's name."""
     partition: Partition
     """hash: keys are spread over the shards by their hash. range: adjacent keys are in the same shard."""
     state: KeyspaceState
@@ -189,7 +189,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """A storage node that is registered or has been added."""
 
     name: str
-    """Its name."""
+    """The node's name."""
     state: NodeState
     """serving: it reports to the metadata process. not answering: it has stopped reporting. not joined: it was added,
     but has never started. removed: it was removed, and has stopped."""
@@ -225,7 +225,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     outdated: str = ""
     """What the metadata store lacks, if the node ignores it as outdated."""
     version: str = ""
-    """Its version of shardkv; empty if it does not report."""
+    """The node's version of shardkv; empty if it does not report."""
     replicas: int = 0
     """Number of shards that it has a copy of, as primary or follower."""
     sole_copies: int = 0
@@ -246,7 +246,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     in_doubt_s: float = 0.0
     """Age of the oldest lock in doubt, in seconds."""
     zone: str = ""
-    """Its zone; empty if it was started without one."""
+    """The node's zone; empty if it was started without one."""
     disk_size_bytes: int | None = None
     """Size of its file system. This and the next three fields are None if it does not report them."""
     disk_data_bytes: int | None = None
@@ -288,7 +288,7 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """A metadata process, a router or a member of etcd."""
 
     name: str
-    """Its name."""
+    """The name of the process."""
     role: ProcessRole
     """meta: a metadata process. router: a router. etcd: a member of etcd."""
     address: str
@@ -298,11 +298,11 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     problem: str = ""
     """Why it does not answer; empty if it does."""
     version: str = ""
-    """Its version of shardkv, or of etcd; empty if it does not answer."""
+    """The version of shardkv, or of etcd, that the process runs; empty if it does not answer."""
     alarm: str = ""
     """Why a member of etcd refuses writes, and what to do."""
     zone: str = ""
-    """Its zone; empty if that is not known."""
+    """The zone of the process; empty if that is not known."""
     host: str = ""
     """For a member of etcd: the host at which the other members reach it."""
     is_learner: bool = False

@@ -32,7 +32,7 @@ class Zone(msgspec.Struct, frozen=True):
     """A group of machines that can fail together."""
 
     name: str
-    """Its name, as passed to `--zone`."""
+    """The zone's name, as passed to `--zone`."""
     nodes: list[str]
     """The names of its nodes."""
     processes: list[str]

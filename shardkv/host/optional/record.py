@@ -33,14 +33,14 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     """See systemd.time(7)."""
     keep: int = 14
     verify: str = "all"
-    """Or "quick", or a share such as "daily/28"."""
+    """What a backup service verifies: "all", "quick", or a share such as "daily/28"."""
     every_s: float = 10.0
     rotate_ends: bool = False
     port: int = 7481
     """The page of `cluster up --web` has 7480, and keeps it in an adoption."""
     cluster_id: str = ""
     location_id: str = ""
-    """It writes nothing if its cluster or its location has another id. Empty in the files of 0.9.0."""
+    """The service writes nothing if its cluster or its location has another id. Empty in the files of 0.9.0."""
 
     @property
     def user_name(self) -> str:
@@ -51,7 +51,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cluster(self) -> str:
-        """Its cluster, for messages."""
+        """A description of the service's cluster, for messages."""
         name = f"cluster {self.cluster_id}" if self.cluster_id else "the cluster"
         return f"{name} in {self.data_dir}" if self.data_dir else f"{name} of `host up`"
 

@@ -38,7 +38,7 @@ def locate(place: str | os.PathLike[str]) -> tuple[fs.FileSystem, str]:
 
 
 class Folder:
-    """Its pickle has only its name. Every method raises InvalidArgument if the disk or S3 fails."""
+    """A folder or S3 prefix, pickled as its name. Every method raises InvalidArgument if the disk or S3 fails."""
 
     def __init__(self, place: str | os.PathLike[str]) -> None:
         self.system, self.path = locate(place)

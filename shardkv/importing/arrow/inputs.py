@@ -46,9 +46,9 @@ PART_ROWS = 500_000
 DECODER_ROWS = 21
 """A decoder may take this many times the limit of a row. Two bytes of text can take 12, in buffers that double."""
 DECODER_EXPANSION = 100
-"""It may also take this many times the size of the file, since one page or batch can have all its rows."""
+"""A decoder may also take this many times the size of the file, since one page or batch can have all its rows."""
 DECODER_COLUMN_BYTES, DECODER_COLUMNS_MAX = 4 * MIB, 1024
-"""It holds a page or a batch of every column that it reads, and usual ones take up to this much."""
+"""A decoder holds a page or a batch of every column that it reads, and usual ones take up to this much."""
 INDEXES_BYTES = 4 * MIB
 """Page indexes and Bloom filters, which lie between the data and the footer, rarely take more."""
 SEAMS = {"Parquet": b"\0PAR1PAR1", "Arrow": b"ARROW1ARROW1"}

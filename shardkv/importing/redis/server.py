@@ -22,7 +22,7 @@ class RedisServerInfo:
 
     @property
     def role(self) -> str:
-        """Such as "master", "slave" or "replica"; empty if it is unknown."""
+        """The server's role, such as "master", "slave" or "replica"; empty if it is unknown."""
         return self.info.get("role") or self.hello.get("role", "")
 
     @property

@@ -92,7 +92,7 @@ class AsyncQueueListener:
         self._is_wide = is_wide
         self._groups: dict[AsyncQueueWaitGroup, Sequence[AsyncQueueTaker]] = {}
         self._takers: dict[bytes, AsyncQueueTaker] = {}
-        """Those of all groups, by the prefix of their queue."""
+        """The takers of all groups, by the prefix of their queue."""
 
     def add(self, group: AsyncQueueWaitGroup, takers: Sequence[AsyncQueueTaker]) -> None:
         """Requires the mutex."""

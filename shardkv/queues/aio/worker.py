@@ -77,7 +77,7 @@ class AsyncQueueWorker:
         self._pid = os.getpid()
         self._mutex = threading.Lock()
         self._runners: list[AsyncQueueRunner] = []
-        """Those that have not returned, including abandoned ones."""
+        """The runners that have not returned, including abandoned ones."""
         self._exclusive_run = exclusive_run_of_process()
         self._other_work = 0
         """The number of other threads or tasks that have not returned."""

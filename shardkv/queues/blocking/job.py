@@ -230,7 +230,7 @@ class QueueWorkers:
 
     @property
     def renewer(self) -> JobRenewer:
-        """That of this process. A forked child may keep a job that its parent has taken, but lacks its threads."""
+        """The renewer of this process. A forked child may keep a job of its parent, but lacks the parent's threads."""
         pid = os.getpid()
         return self._renewers.get(pid) or self._renewers.setdefault(pid, JobRenewer(self.store))
 

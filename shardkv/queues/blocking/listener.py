@@ -85,7 +85,7 @@ class QueueListener:
         self._is_wide = is_wide
         self._groups: dict[QueueWaitGroup, Sequence[QueueTaker]] = {}
         self._takers: dict[bytes, QueueTaker] = {}
-        """Those of all groups, by the prefix of their queue."""
+        """The takers of all groups, by the prefix of their queue."""
 
     def add(self, group: QueueWaitGroup, takers: Sequence[QueueTaker]) -> None:
         """Requires the mutex."""

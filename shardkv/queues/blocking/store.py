@@ -144,7 +144,7 @@ class QueueStore:
         return [self.keys.read(*row) for row in rows]
 
     def jobs_at(self, keys: Sequence[bytes], *, are_close: bool = False) -> list[StoredJob]:
-        """Return the jobs of the keys that exist. `are_close`: few others are between them, so one scan is cheaper."""
+        """Return the jobs of the keys that exist. `are_close`: few other keys lie between, so a scan is cheaper."""
         if keys and are_close:
             wanted, rows = set(keys), self.db.scan(min(keys), max(keys) + b"\0", with_version=True)
             return [self.keys.read(*row) for row in rows if row[0] in wanted]

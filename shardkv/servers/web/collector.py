@@ -41,7 +41,7 @@ class ProcessState:
     """None: it is silent, is a member of etcd, or does not give its metrics to this process."""
     history: list[Sample] = field(default_factory=list)
     slow: list[SlowRequest] = field(default_factory=list)
-    """These two are kept while it is silent."""
+    """`history` and `slow` are kept while the process is silent."""
 
 
 @dataclass(frozen=True)

@@ -87,7 +87,7 @@ NO_REPLICATION = {path.partition(".")[2]: 0 for path in DETAILS if path.startswi
 NO_REPAIR = Repair("", shards=0, shards_done=0, bytes_done=0, bytes_total=0, bytes_s=0.0, eta_s=None)
 
 ALERTED_CODES = ("deadline_exceeded", "outcome_unknown", "overloaded", "shard_unavailable", "disk_full", "corruption")
-"""These start at 0, because `rate` misses the first increase of a series that did not exist before."""
+"""Error counters that start at 0, because `rate` misses the first increase of a series that did not exist before."""
 _LEVEL = re.compile(r"level(\d+)_bytes")
 _BUCKETS = [floatToGoString(bound) for bound in (*BOUNDS_S, "inf")]  # type: ignore[no-untyped-call]
 

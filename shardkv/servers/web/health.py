@@ -18,7 +18,7 @@ from shardkv.servers.web.collector import ClusterSample, ProcessState
 
 IF_OFFLINE = "Run `shardkv cluster status` on its machine. If it is stopped, start it there."
 URGENT = ("disk_full", "disk_slow", "data_damaged")
-"""These turn the banner red, although the cluster is only degraded."""
+"""The findings that turn the banner red, although the cluster is only degraded."""
 
 
 class Health(msgspec.Struct, frozen=True):

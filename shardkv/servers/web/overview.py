@@ -18,7 +18,7 @@ from shardkv.transport.meter import CONFLICTS
 DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes", "disk_snapshot_bytes")
 SLOW_REQUESTS_SHOWN = 50
 BOUND_BYTES_READ = 256
-"""Of each end of a bound: more than is shown, and little work for keys of 64 KiB."""
+"""Bytes read at each end of a bound: more than is shown, and little work for keys of 64 KiB."""
 
 
 def overview(

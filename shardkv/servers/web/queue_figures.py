@@ -20,7 +20,7 @@ class Figure:
 
 @dataclass(frozen=True)
 class QueueFigures:
-    """As in `QueueCounts`."""
+    """The counts of a queue's jobs, as `QueueCounts` defines them."""
 
     ready: Figure
     running: Figure

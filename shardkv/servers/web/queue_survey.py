@@ -36,7 +36,7 @@ COUNT_MAX = 10_000
 COUNT_OF_ALL_QUEUES_MAX = 100_000
 """For each state. The queues get equal shares."""
 KEYS_PER_HEADER = 10
-"""It reads this many times fewer headers than keys, because each comes with up to 2 KiB of payload."""
+"""A survey reads this many times fewer headers than keys, because each comes with up to 2 KiB of payload."""
 PRIORITY_SCANS_MAX = 8
 """For each queue, to find the oldest job beyond the counted ones."""
 QUEUES_AT_ONCE = 8

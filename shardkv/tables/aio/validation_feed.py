@@ -105,7 +105,7 @@ class AsyncTableValidationFeed:
 
 
 class _Feeds(dict[IndexMismatches, AsyncTableValidationFeed]):
-    """Those of a client, by what it knows of their transforms."""
+    """The feeds of a client, by what it knows of their transforms."""
 
 
 def feed_of(store: AsyncRawStore, known: IndexMismatches, prefix: bytes) -> AsyncTableValidationFeed:

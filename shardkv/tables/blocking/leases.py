@@ -18,11 +18,11 @@ class TableLease:
         self._store = store
         self._key = key
         self._version = 0
-        """Of the key while this program holds it, else 0."""
+        """The version of the key while this program holds it, else 0."""
         self._renewed_at = 0.0
 
     def acquire(self, *, is_stored: bool) -> bool:
-        """Return whether this program should do the work."""
+        """Try to take the lease. Return whether this program should do the work: it has the lease, or cannot write."""
         try:
             if self._store.get(self._key) is not None:
                 return False

@@ -47,7 +47,7 @@ class TableScan[Record](Iterator[Record], LazyScan):
         self._seen = set[bytes]() if query.can_repeat else None
         """The ids so far. A write can move a record to a later place in the index, whichever client makes it."""
         self._position = b""
-        """That of the last record that was returned."""
+        """The position of the last record that was returned."""
         self._first_position = b""
 
     def __next__(self) -> Record:

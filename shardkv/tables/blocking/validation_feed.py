@@ -100,7 +100,7 @@ class TableValidationFeed:
 
 
 class _Feeds(dict[IndexMismatches, TableValidationFeed]):
-    """Those of a client, by what it knows of their transforms."""
+    """The feeds of a client, by what it knows of their transforms."""
 
 
 def feed_of(store: RawStore, known: IndexMismatches, prefix: bytes) -> TableValidationFeed:

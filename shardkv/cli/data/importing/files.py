@@ -46,7 +46,7 @@ class _ImportBar(ByteProgress):
 
 
 class RowsBar(RowProgress):
-    """It appears with the first progress. Until then, a user may be typing rows, or a password for a pipe."""
+    """A bar that appears with the first progress. Until then, a user may be typing rows, or a password for a pipe."""
 
     def __enter__(self) -> Self:
         return self
