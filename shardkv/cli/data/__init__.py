@@ -8,7 +8,7 @@
     export_names                    the format and compression that the name of an export promises
     workers                         the processes of --jobs, and --dask
     export_parquet, outages         `export --format parquet`; how exports wait for the cluster
-    lock, lock_guard, process_tree  `lock`, and the process that ends its command before the lock expires
+    lock, lock_guard                `lock`, and the process that ends its command before the lock expires
     shell, shell_line               `shell`
     bench, bench_peer               `bench`
 

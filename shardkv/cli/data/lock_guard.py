@@ -21,8 +21,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from shardkv.base.system import wait_ready, wakeup_pipe
-from shardkv.cli.data.process_tree import ProcessTree, reap_children
+import psutil
+
+from shardkv.base.system import inherit_orphans, wait_ready, wakeup_pipe
 
 STOP_GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL, if the lock lasts that long."""
@@ -34,6 +35,65 @@ _ORDER = struct.Struct("@di")
 """To the guard: the time (monotonic) by which all must have ended, and a signal for the command or 0."""
 _OUT_OF_TIME = b"t"
 """From the guard: it stops the command because the lock is about to expire."""
+KILL_INTERVAL_S = 0.01
+
+
+class ProcessTree:
+    """The descendants of this process, except for the children that it has now and their descendants.
+
+    On Linux, this process inherits the descendants whose parent ends, so none escapes, not even a daemon. Elsewhere,
+    the tree knows only the processes that it has seen while their parent lived.
+    """
+
+    def __init__(self) -> None:
+        self._me = psutil.Process()
+        self._earlier = set(self._me.children())
+        self._known: set[psutil.Process] = set()
+        self.inherits_orphans = inherit_orphans(enabled=True)
+        """If False, call `running` often."""
+
+    def close(self) -> None:
+        inherit_orphans(enabled=False)
+
+    def running(self) -> set[psutil.Process]:
+        """Return the processes of the tree that have not ended."""
+        found: set[psutil.Process] = set()
+        for root in [*set(self._me.children()) - self._earlier, *self._known]:
+            if root not in found:
+                with suppress(psutil.Error):
+                    found.update([root, *root.children(recursive=True)])
+        self._known = set(filter(_is_alive, found))
+        return self._known
+
+    def terminate(self) -> None:
+        """Send SIGTERM to all processes."""
+        for process in self.running():
+            with suppress(psutil.Error):
+                process.terminate()
+
+    def kill(self) -> None:
+        """Kill all processes, and wait for their end, also for that of another user's, which cannot be killed."""
+        while processes := self.running() or self.running():  # one may fork and end during the first search
+            for process in processes:
+                with suppress(psutil.Error):
+                    process.kill()
+            time.sleep(KILL_INTERVAL_S)
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
+        return False
+
+
+def reap_children() -> dict[int, int]:
+    """Reap all ended children. Returns their exit codes by pid, negative for a signal."""
+    codes = {}
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+    return codes
 
 
 class GuardedCommand:
