@@ -8,7 +8,6 @@
     schemas          the names of types
     inference        the schema of a sample
     sampled          the values that an inferred type accepts
-    streams          ends open streams before the program exits
     table_columns    the schema of a table
     table_files      writes the records of a table so that an import gives them back
     exporting        writes a dataset as Parquet, and resumes that

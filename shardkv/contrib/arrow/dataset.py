@@ -1,6 +1,10 @@
 """`Dataset`: partitions with a schema."""
 
+import atexit
 import os
+import threading
+import time
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,13 +25,17 @@ from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
 from shardkv.contrib.arrow.inference import INFER, SAMPLE_ROWS, infer_schema, sample_of
 from shardkv.contrib.arrow.reading import ROW_COLUMNS, PageConverter
 from shardkv.contrib.arrow.schemas import to_schema
-from shardkv.contrib.arrow.streams import BatchStream
 from shardkv.contrib.arrow.table_columns import TableRows, columns_of, decimal_columns
-from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.errors import ClientClosed, InvalidArgument, ShardKVError
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, KEY
 from shardkv.layers.views import copy_with
 from shardkv.tables.table import Table
+
+PAGE_WAIT_S = 30.0
+"""A page from a cluster that is down must not hold up the exit for minutes."""
+RELEASE_S = 0.2
+"""After its last batch, a thread enters Python once more to release the stream. Nothing shows when it has left."""
 
 
 class Dataset:
@@ -241,3 +249,43 @@ def _frame(data: Dataset, columns: Sequence[str] | None = None, read_id: bytes =
         elif pa.types.is_integer(kind) and kind != field.type:
             frame[field.name] = pandas.arrays.ArrowExtensionArray(pa.array(frame[field.name]).cast(kind))
     return frame if columns is None else frame[columns]
+
+
+class BatchStream:
+    """The batches of a dataset, as a stream that ends before Python shuts down.
+
+    Arrow's scanner reads ahead in its own threads, even after a query has ended. If one of them is in Python when that
+    shuts down, the process aborts or hangs.
+    """
+
+    def __init__(self, batches: Iterator[pa.RecordBatch]) -> None:
+        self._batches = batches
+        self._reading = threading.Lock()
+        self._has_ended = False
+        _open.add(self)
+        atexit.unregister(_end_all)
+        atexit.register(_end_all)
+
+    def __iter__(self) -> BatchStream:
+        return self
+
+    def __next__(self) -> pa.RecordBatch:
+        with self._reading:
+            if self._has_ended:  # a plain end would pass for the last row
+                raise ClientClosed("The program is exiting.")
+            return next(self._batches)
+
+    def end(self) -> None:
+        self._has_ended = True
+        if self._reading.acquire(timeout=PAGE_WAIT_S):
+            self._reading.release()
+
+
+_open: weakref.WeakSet[BatchStream] = weakref.WeakSet()
+
+
+def _end_all() -> None:
+    if streams := list(_open):
+        for stream in streams:
+            stream.end()
+        time.sleep(RELEASE_S)
