@@ -10,11 +10,11 @@ import atexit
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, Self
 from weakref import WeakSet
 
 from amqp.protocol import queue_declare_ok_t
@@ -24,7 +24,6 @@ from kombu.utils.uuid import uuid
 
 from shardkv.contrib.celery import workers
 from shardkv.contrib.celery.consumers import Delivery, JobSettler, JobTaker, MailboxReader, order_of, to_deliveries
-from shardkv.contrib.celery.declared import DeclaredQueue
 from shardkv.contrib.celery.listeners import TopicListener, whole_mail
 from shardkv.contrib.celery.parts import MessageParts
 from shardkv.contrib.celery.publisher import OutgoingMessage, publish_to_exchange, publish_to_queue
@@ -35,6 +34,36 @@ lazy from shardkv.contrib.celery.transport import ShardKVTransport
 Envelope = dict[str, Any]
 
 _channels: WeakSet[ShardKVChannel] = WeakSet()
+
+
+class DeclaredQueue(queue_declare_ok_t):
+    """The answer to `queue_declare`, which counts the messages only if they are asked for.
+
+    Every publisher declares its queue, and counting takes as long as the queue is.
+    """
+
+    _count: Callable[[], int]
+
+    def __new__(cls, queue: str, count: Callable[[], int]) -> Self:
+        self: Self = super().__new__(cls, queue, 0, 0)
+        self._count = count
+        return self
+
+    @cached_property
+    def message_count(self) -> int:
+        return self._count()
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((self.queue, self.message_count, self.consumer_count))
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.queue if index == 0 else (*self,)[index]  # kombu reads the name of an anonymous queue this way
+
+    def __repr__(self) -> str:
+        return repr(queue_declare_ok_t(*self))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return queue_declare_ok_t, (*self,)
 
 
 @dataclass
