@@ -8,11 +8,13 @@ Invariant: no call touches a key outside the prefix.
 import logging
 import math
 import pickle
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -20,11 +22,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from shardkv.base.globs import Glob
+from shardkv.base.outages import is_outage
 from shardkv.base.units import LEAST, MOST, format_number, in_range, parse_number
+from shardkv.client.blocking.client import Client
 from shardkv.contrib.clients import shared_client
 from shardkv.contrib.django_lock import CacheLock
-from shardkv.contrib.django_outages import outages_of
-from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, InvalidNumber, ShardKVError
+from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, InvalidNumber, KeyspaceFull, ShardKVError
 from shardkv.transactions.blocking import Transaction
 
 log = logging.getLogger(__name__)
@@ -48,6 +51,49 @@ CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
 KEYS_PER_DELETE = 1000
 KEY_MARK = "Any-Key-7f3a9c"
 """Shows where the KEY_FUNCTION puts a key."""
+SHORT_TIMEOUT_SHARE = 0.05
+SHORT_PERIOD_S = 30.0
+"""Only a call with the full timeout starts such a period. So it ends even on a cluster that is merely slow."""
+FULL_WARNING_PAUSE_S = 30.0
+
+
+class CacheOutages:
+    """The recent failures of one client. With IGNORE_EXCEPTIONS, they turn an outage into quick misses. Thread-safe.
+
+    After a call has waited in vain, the next ones get a short timeout. They are not skipped: other shards may be
+    healthy, and a skipped write or delete would leave an outdated value there.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._short_timeout_s = timeout_s * SHORT_TIMEOUT_SHARE
+        self._short_until = 0.0
+        self._quiet_until = 0.0
+
+    def attempt[Result](self, call: Callable[[float | None], Result], fallback: Result) -> Result:
+        """Return the result of `call`, which takes a timeout, or `fallback` if the cluster is unavailable."""
+        is_short = time.monotonic() < self._short_until
+        try:
+            return call(self._short_timeout_s if is_short else None)
+        except KeyspaceFull as error:  # it came at once, so the next calls need no short timeout
+            if time.monotonic() >= self._quiet_until:
+                self._quiet_until = time.monotonic() + FULL_WARNING_PAUSE_S
+                log.warning("cache_full reason=%r", error.message)
+            return fallback
+        except ShardKVError as error:
+            if not is_outage(error):
+                raise
+            if not is_short and time.monotonic() >= self._short_until:
+                self._short_until = time.monotonic() + SHORT_PERIOD_S
+                log.warning("cache_unavailable reason=%r", error.message)
+            return fallback
+
+
+_of_clients: WeakKeyDictionary[Client[bytes], CacheOutages] = WeakKeyDictionary()
+
+
+def outages_of(db: Client[bytes]) -> CacheOutages:
+    """Django creates a cache for each thread or request, so the state belongs to their shared client."""
+    return _of_clients.setdefault(db, CacheOutages(db._timeout_s))
 
 
 class PickleSerializer:

@@ -24,8 +24,7 @@ from shardkv import (
     ShardUnavailable,
     StorageError,
 )
-from shardkv.contrib import django_outages
-from shardkv.contrib.django import ShardKVCache
+from shardkv.contrib.django import CacheOutages, ShardKVCache
 from tests.worlds.documents import section_of
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
@@ -213,11 +212,11 @@ def test_an_outage_can_be_a_miss(caplog):
 
 
 def test_blocked_writes_are_an_outage():
-    assert django_outages.CacheOutages(10).attempt(Mock(side_effect=StorageError("Blocked.")), "ignored") == "ignored"
+    assert CacheOutages(10).attempt(Mock(side_effect=StorageError("Blocked.")), "ignored") == "ignored"
 
 
 def test_a_write_without_room_is_no_outage(caplog):
-    outages = django_outages.CacheOutages(10)
+    outages = CacheOutages(10)
     call = Mock(side_effect=KeyspaceFull("No room."))
     assert [outages.attempt(call, "ignored") for _ in range(2)] == ["ignored"] * 2
     assert [each.args[0] for each in call.call_args_list] == [None, None]
@@ -226,8 +225,8 @@ def test_a_write_without_room_is_no_outage(caplog):
 
 def test_only_one_call_in_a_period_waits_for_the_whole_timeout(monkeypatch):
     clock = Mock(monotonic=Mock())
-    monkeypatch.setattr(django_outages, "time", clock)
-    outages = django_outages.CacheOutages(10)
+    monkeypatch.setattr("shardkv.contrib.django.time", clock)
+    outages = CacheOutages(10)
     call = Mock(side_effect=ShardUnavailable("down"))
     for clock.monotonic.return_value in (1, 2, 30, 32, 33):
         assert outages.attempt(call, "miss") == "miss"
