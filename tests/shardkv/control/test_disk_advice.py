@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.control.status.disk_advice import disk_advice
+from shardkv.control.status.advice import disk_advice
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 GB = 10**9
