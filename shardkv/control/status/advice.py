@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from shardkv.base.sizing import SPLIT_NODE_PARTS
 from shardkv.base.units import counted, size_text
 from shardkv.control.commands.restore import stagings
 from shardkv.control.recovery.in_doubt_shards import doubt_advice
@@ -21,13 +22,13 @@ from shardkv.control.state.replica_status import (
     room_problem,
     unknown_shards,
 )
+from shardkv.control.state.shard_sizes import grown_split_bytes
 from shardkv.control.status.absent_machines import absent_machine_advice, absent_machines
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_findings
 from shardkv.control.status.damage_advice import damage_findings
 from shardkv.control.status.diagnosis import WITHOUT_METADATA, job_paused, removal_failed
 from shardkv.control.status.findings import Finding, coded, finding
-from shardkv.control.status.growth_advice import growth_advice
 from shardkv.control.status.keyspace_sizes import size_findings
 from shardkv.control.status.launcher_status import LauncherReport, launcher_findings
 from shardkv.control.status.link_advice import link_advice, unheard_advice
@@ -367,3 +368,16 @@ def _warning(cluster: ClusterState, reports: list[NodeReport]) -> Advice | None:
 def _used_bytes(report: NodeReport) -> int:
     parts = report.disk_data_bytes, report.disk_log_bytes, report.disk_history_bytes, report.disk_snapshot_bytes
     return sum(filter(None, parts)) or report.stored_bytes or 0
+
+
+def growth_advice(cluster: ClusterState) -> Iterator[Advice]:
+    """Advise growing shards to a cluster that is older than them, once it is large enough to gain."""
+    settings = cluster.settings
+    if settings.split_node_parts is not None or not settings.auto_split:
+        return
+    if grown_split_bytes(cluster, SPLIT_NODE_PARTS) > settings.split_bytes:
+        yield advice(
+            f"Shards are split at {size_text(settings.split_bytes)} however large their node is, since this cluster is "
+            "older than the setting split_node_parts. Many shards make writes slower. To let them grow, ",
+            (Step("grow_shards"), ". With split_node_parts=0, their size stays fixed."),
+        )

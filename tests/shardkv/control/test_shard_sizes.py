@@ -10,7 +10,7 @@ from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.control.state.keyspaces import place_piece
 from shardkv.control.state.shard_sizes import shard_sizes
-from shardkv.control.status.growth_advice import growth_advice
+from shardkv.control.status.advice import growth_advice
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.world import Book
