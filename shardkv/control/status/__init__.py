@@ -8,7 +8,7 @@
     verdict                     the worst severity, with its reason
     job_progress, repairs       the bytes, rate and time left of a job, and of a node that fetches its shards again
     copy_advice, balance_advice, certificate_expiry, link_advice, machine_advice,
-    damage_advice, log_notes, repair_advice, slow_nodes, backup_findings, launcher_status, zone_status,
+    damage_advice, repair_advice, slow_nodes, backup_findings, launcher_status, zone_status,
     absent_machines, secret_change, shard_count_advice, slowdown_notes, kind_notes
                                 one subject of advice each
     machine_names, machine_status

@@ -1,9 +1,11 @@
 """Builds the results of status.py from the topology and the reports of the nodes. Pure."""
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from shardkv.base.units import size_text
 from shardkv.control.commands.cluster_replicas import one_copy_notes
 from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, ShardReport
 from shardkv.control.shards.replicas import copies_of
@@ -18,6 +20,7 @@ from shardkv.control.state.replica_status import (
     hosts_of,
     is_available,
     is_fully_replicated,
+    listed,
 )
 from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes, gathering_notes
@@ -30,7 +33,6 @@ from shardkv.control.status.keyspace_sizes import size_fields
 from shardkv.control.status.kind_notes import kind_notes
 from shardkv.control.status.launcher_status import LauncherReport
 from shardkv.control.status.link_advice import link_problems
-from shardkv.control.status.log_notes import log_notes
 from shardkv.control.status.machine_advice import old_access_notes
 from shardkv.control.status.machine_names import name_notes
 from shardkv.control.status.machine_status import copies_in_state, with_machines
@@ -52,6 +54,7 @@ from shardkv.control.status.status import (
     Status,
 )
 from shardkv.control.status.zone_status import describe_zones, with_zones
+from shardkv.limits import MIB
 from shardkv.topology.documents import (
     SHARD_ID_COUNTER,
     JobDocument,
@@ -60,6 +63,8 @@ from shardkv.topology.documents import (
 )
 
 # Jobs
+NOTED_BYTES_MIN = 48 * MIB
+"""More than the two segments that a node keeps while all replicas are in sync."""
 
 
 def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
@@ -302,3 +307,26 @@ def describe_status(
     ]
     status = with_findings(status, findings)
     return with_machines(status, copies_in_state(cluster), auto_balance=cluster.settings.auto_balance)
+
+
+def log_notes(cluster: ClusterState) -> Iterator[str]:
+    """Yield a sentence for each node that keeps a long log for replicas that are behind."""
+    for name in sorted(filter(cluster.is_up, cluster.topology.nodes)):
+        log_bytes = cluster.replication_of(name).log_bytes
+        if log_bytes < NOTED_BYTES_MIN:
+            continue
+        shards_by_holder: dict[str, list[int]] = defaultdict(list)
+        for shard in cluster.topology.shards.held_by(name):
+            for replica in shard.replicas:
+                if not replica.in_sync:
+                    shards_by_holder[_holder(cluster, shard, replica.node)].append(shard.id)
+        holders = [f"{holder} ({listed(sorted(shards))})" for holder, shards in sorted(shards_by_holder.items())]
+        if holders:
+            yield f"Node {name} keeps {size_text(log_bytes)} of replication log for {', and for '.join(holders)}."
+
+
+def _holder(cluster: ClusterState, shard: ShardDocument, learner: str) -> str:
+    change = shard.change
+    if change is not None and change.target == learner:
+        return f"the {'paused ' if change.paused else ''}move to {learner} in job {change.job}"
+    return f"the catch-up of {learner}" if cluster.is_up(learner) else f"the return of {learner}"

@@ -8,7 +8,7 @@ from shardkv.backup import list_periods
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.times import format_time
-from shardkv.control.status import log_notes
+from shardkv.control.status import describe
 from shardkv_node.replication import log_holds, retention
 from shardkv_node.replication.core import shipping
 from shardkv_node.replication.log.segments import SEGMENT_BYTES
@@ -303,7 +303,7 @@ def _fill_log(story, db):
 
 
 def paused_move_lets_go_of_the_log():
-    log_notes.NOTED_BYTES_MIN = 1
+    describe.NOTED_BYTES_MIN = 1
     story, db, job, target = _slow_move(replication_log_bytes=1 << 40)
     story.admin.pause_job(job.id), run(1)
     before = story.admin.job(job.id)
