@@ -9,7 +9,7 @@
     job_progress, repairs       the bytes, rate and time left of a job, and of a node that fetches its shards again
     copy_advice, balance_advice, certificate_expiry, link_advice, machine_advice,
     damage_advice, repair_advice, slow_nodes, backup_findings, launcher_status, zone_status,
-    absent_machines, secret_change, shard_count_advice, slowdown_notes, kind_notes
+    absent_machines, secret_change, shard_count_advice, kind_notes
                                 one subject of advice each
     machine_names, machine_status
                                 the machine of each process, and whether its loss is survived

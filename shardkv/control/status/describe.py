@@ -41,7 +41,6 @@ from shardkv.control.status.read_leases import depends_on_clocks, lease_notes
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.repairs import describe_repairs
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
-from shardkv.control.status.slowdown_notes import slowdown_notes
 from shardkv.control.status.status import (
     ChangeStatus,
     Job,
@@ -330,3 +329,17 @@ def _holder(cluster: ClusterState, shard: ShardDocument, learner: str) -> str:
     if change is not None and change.target == learner:
         return f"the {'paused ' if change.paused else ''}move to {learner} in job {change.job}"
     return f"the catch-up of {learner}" if cluster.is_up(learner) else f"the return of {learner}"
+
+
+def slowdown_notes(cluster: ClusterState) -> Iterator[str]:
+    """Name the nodes that run without their compiled modules, or must block on their file system.
+
+    Each slowdown gets one note, since nodes are usually installed alike.
+    """
+    nodes_by_text: dict[str, list[str]] = defaultdict(list)
+    for name, last in sorted(cluster.last_reports.items()):
+        if last.report is not None and cluster.is_up(name):
+            for text in last.report.slowdowns:
+                nodes_by_text[text].append(name)
+    for text, nodes in nodes_by_text.items():
+        yield f"On {', '.join(nodes)}: {text}"
