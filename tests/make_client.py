@@ -55,7 +55,6 @@ TWINS = (
     "tables/blocking/definitions.py",
     "tables/blocking/entries.py",
     "tables/blocking/inserts.py",
-    "tables/blocking/leases.py",
     "tables/blocking/validation_feed.py",
     "tables/blocking/pending_validations.py",
     "tables/blocking/scans.py",

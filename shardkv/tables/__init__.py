@@ -36,7 +36,6 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     scans                the iterator of a query
     steps                goes through a live table
     audit                compares records with their entries, and repairs those; `verify`
-    leases               lets one program build an index
     ddl                  adding and dropping indexes, and dropping a table
     upgrade              from format 1 to format 2
     bulk                 `load`, `delete_range` and `migrate`

@@ -2,12 +2,23 @@
 
 import os
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch
+from shardkv.errors import (
+    AuthError,
+    ConditionFailed,
+    InvalidArgument,
+    InvalidRecord,
+    KeyspaceFull,
+    KeyTooLarge,
+    ReadOnly,
+    ShardKVError,
+    TableMismatch,
+)
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
 from shardkv.tables.blocking.definitions import (
@@ -19,7 +30,6 @@ from shardkv.tables.blocking.definitions import (
     stored_copy,
 )
 from shardkv.tables.blocking.index_validation import compare_records, needs_all_records, validate_index
-from shardkv.tables.blocking.leases import TableLease
 from shardkv.tables.blocking.pending_validations import delete_unused_pending
 from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.blocking.writes import other_holder
@@ -32,6 +42,54 @@ from shardkv.tables.schema import TableSchema, check_name
 ADDED_BYTES = 6
 POLL_INTERVAL_S = 0.25
 """While another program builds the index."""
+LEASE_S = 10.0
+"""How long the others wait for a program that has died or is frozen."""
+RENEW_AFTER_S = 2.0
+
+
+class TableLease:
+    """Lets one of the programs that call `add_index` do the work, while the others wait.
+
+    It only saves work. Each step of a build is right by itself, so a program that has lost its lease just continues.
+    """
+
+    def __init__(self, store: RawStore, key: bytes) -> None:
+        self._store = store
+        self._key = key
+        self._version = 0
+        """The version of the key while this program holds it, else 0."""
+        self._renewed_at = 0.0
+
+    def acquire(self, *, is_stored: bool) -> bool:
+        """Try to take the lease. Return whether this program should do the work: it has the lease, or cannot write."""
+        try:
+            if self._store.get(self._key) is not None:
+                return False
+            self._write()
+        except ConditionFailed:
+            return False
+        except AuthError:  # it can still check an index that is ready
+            pass
+        except KeyspaceFull, ReadOnly:  # the same, but a new index would stay unfinished
+            if not is_stored:
+                raise
+        return True
+
+    def renew(self) -> None:
+        if self._version and time.monotonic() - self._renewed_at >= RENEW_AFTER_S:
+            try:
+                self._write()
+            except ConditionFailed:
+                self._version = 0
+
+    def release(self) -> None:
+        if self._version:
+            with suppress(ShardKVError):  # it expires anyway
+                self._store.delete(self._key, if_version=self._version)
+
+    def _write(self) -> None:
+        self._renewed_at = time.monotonic()
+        self._version = self._store.put(self._key, b"", ttl=LEASE_S, if_version=self._version)
 
 
 class TableDdl:

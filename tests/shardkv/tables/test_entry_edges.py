@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from shardkv import Table, UniqueViolation
-from shardkv.tables.blocking import ddl, leases, steps
+from shardkv.tables.blocking import ddl, steps
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order
 
 BARE = Table("orders", Order, key=KEY)
@@ -69,7 +69,7 @@ def test_a_builder_renews_its_lease(engine, monkeypatch):
     def note_version(step):
         versions.add(engine.get("orders:!builder.by_state", with_version=True)[1])
 
-    monkeypatch.setattr(leases, "RENEW_AFTER_S", 0)
+    monkeypatch.setattr(ddl, "RENEW_AFTER_S", 0)
     engine.table(BARE).put(Order("ann", 1))
     versions = set()
     engine.table(ORDERS).add_index("by_state", progress=note_version)

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import Client, KeyTooLarge, Table, TableMismatch
 from shardkv.limits import Limits
-from shardkv.tables.blocking import definitions, leases, steps
+from shardkv.tables.blocking import ddl, definitions, steps
 from shardkv.tables.fences import all_fences, fence_beside
 from shardkv.topology.tokens import hash_token
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
@@ -202,7 +202,7 @@ def test_one_of_the_programs_that_add_an_index_does_the_work(old, new, monkeypat
 
 @pytest.mark.blocking_only
 def test_a_frozen_builder_is_replaced_and_spoils_no_later_table(engine, monkeypatch):
-    monkeypatch.setattr(leases, "LEASE_S", 0.001)
+    monkeypatch.setattr(ddl, "LEASE_S", 0.001)
     orders = engine.table(ORDERS)
 
     class Interrupted(Exception):
