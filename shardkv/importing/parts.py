@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from dataclasses import dataclass, field
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import BinaryIO, ClassVar, cast
+from typing import IO, BinaryIO, ClassVar, cast
 
 from xxhash import xxh3_128_hexdigest
 
@@ -30,7 +30,6 @@ from shardkv.importing.descriptions import (
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.reader import ColumnReader, ImportBatch, ImportReader, ReadOptions, format_of_name
-from shardkv.importing.rereading import Rereadable
 from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
@@ -48,6 +47,33 @@ ColumnNames = Generator[tuple[str, ...]]
 
 type TableRules = RecordRules
 """A dataclass evaluates its annotations, but not an alias. records.py imports this module."""
+
+
+class PeekableStream:
+    """A pipe whose start can be read twice.
+
+    It copies what it reads to `spool`, until `rewind`. It then reads that copy, followed by the rest of the pipe.
+    """
+
+    def __init__(self, pipe: BinaryIO, spool: IO[bytes]) -> None:
+        self._pipe = pipe
+        self._spool = spool
+        self._is_copying = True
+        self._has_ended = False
+        """A terminal would wait for more input after its end."""
+
+    def read(self, size: int) -> bytes:
+        data = b"" if self._is_copying else self._spool.read(size)
+        if not data and not self._has_ended:
+            data = self._pipe.read(size)
+            self._has_ended = not data
+            if self._is_copying:
+                self._spool.write(data)
+        return data
+
+    def rewind(self) -> None:
+        self._is_copying = False
+        self._spool.seek(0)
 
 
 @dataclass(frozen=True)
@@ -252,7 +278,7 @@ class TextPart(InputPart):
         files = ExitStack()
         weakref.finalize(self, files.close)
         spool = files.enter_context(SpooledTemporaryFile(BATCH_BYTES))  # noqa: SIM115
-        pipe = Rereadable(files.enter_context(self.file.open()), spool)
+        pipe = PeekableStream(files.enter_context(self.file.open()), spool)
         self._pipe = nullcontext(cast(BinaryIO, pipe))
         try:
             yield cast(BinaryIO, pipe)
