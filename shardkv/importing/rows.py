@@ -15,13 +15,12 @@ import string
 import unicodedata
 from collections.abc import Iterable
 from decimal import Decimal
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, NamedTuple
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.padding import PaddedColumn, is_padded
 from shardkv.limits import DEFAULT_LIMITS, Limits
 
 COLUMNS_MAX = 500_000
@@ -40,6 +39,43 @@ Columns = dict[str, Any]
 """Fields by name: str for CSV and TSV, msgspec.Raw (the original JSON text) for JSONL."""
 FolderColumns = dict[str, str | None]
 """The columns in the path of a file, such as day=2026-03-01/."""
+_PADDED = re.compile(r"(?:.?[<>=^])?[-+ ]?z?#?0*[1-9]\d*[,_]?(?:\.\d+)?[dxXobeEfF]", re.DOTALL)
+
+
+def is_padded(spec: str) -> bool:
+    """Return whether a format gives a number a minimum width."""
+    return _PADDED.fullmatch(spec) is not None
+
+
+class PaddedColumn:
+    """Notices numbers of one column that `spec` pads, but that still do not sort by their values.
+
+    A number without padding, as in `user:{id}`, is usually only a name. It gets no warning.
+    """
+
+    def __init__(self, spec: str) -> None:
+        kind = Decimal if spec[-1] in "eEfF" else int
+        samples = [format(kind(number), spec) for number in (0, 2, 9, 10, 16, 100)]
+        self._width = len(samples[0])
+        self._is_dash_a_sign = "-" not in samples[0]
+        fitting = [text for text in samples if len(text) == self._width]
+        self._can_sort = fitting == sorted(fitting)
+        self._point: int | None = None
+        """The position of the decimal point in the first number; -1: it has none."""
+
+    def problem(self, texts: list[str]) -> str | None:
+        """Return why one of these formatted numbers may sort out of place, and what to do."""
+        if not self._can_sort:
+            return "its format does not keep the order. Pad it with zeros, as in :08d or :012.4f"
+        if self._is_dash_a_sign and "-" in "".join(texts):
+            return "negative numbers sort backward. Add a constant that makes the whole column positive"
+        if max(map(len, texts)) > self._width:
+            return f"it is wider than its padding of {self._width}. Use a larger width"
+        if self._point is None:
+            self._point = texts[0].find(".")
+        if {*map(str.find, texts, repeat("."))} != {self._point}:
+            return "its number of decimals differs from that of earlier rows. Give a precision, as in :012.4f"
+        return None
 
 
 class ImportRow(NamedTuple):
