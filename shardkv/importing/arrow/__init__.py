@@ -6,7 +6,6 @@
     stored_rows      from batches to keys and values
     stored_values    from columns to JSON
     field_values     the same for the fields of a table, whose types decide what maps and binary values become
-    raw_types        refuses types of which pyarrow reads only the encoding
     manifest         the format of an export's folder
     folders          a folder on a disk or in S3
     objects          the inputs in S3, which remote_file reads in few requests
