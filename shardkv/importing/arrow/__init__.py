@@ -9,7 +9,7 @@
     manifest         the format of an export's folder
     folders          a folder on a disk or in S3
     objects          the inputs in S3, which remote_file reads in few requests
-    s3               a bucket, through the requests of backups; s3_profiles adds the keys in ~/.aws
+    s3               a bucket, through the requests of backups, and with the keys in ~/.aws
 
 Exports (contrib/arrow) share the folders and the manifest.
 """

@@ -2,8 +2,9 @@
 
 import io
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any
@@ -11,17 +12,25 @@ from typing import Any
 import obstore
 import pyarrow as pa
 from pyarrow import fs
+lazy import botocore.exceptions
+lazy import botocore.session
+lazy from obstore.auth.boto3 import Boto3CredentialProvider
 
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.s3 import PART_BYTES
 from shardkv.backup.location.s3_address import S3Address
+from shardkv.backup.location.s3_config_files import profile_files
 from shardkv.backup.location.s3_requests import Requests
+from shardkv.backup.location.s3_settings import KEYS, PROFILES, REGIONS, S3Settings, is_true, read_settings
+from shardkv.base.extras import require_extras
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing.arrow.remote_file import RemoteFile
-from shardkv.importing.arrow.s3_profiles import settings_with_profile
 
 UPLOAD_TIMEOUT = timedelta(minutes=10)
 """For one part of an upload, which allows a link of 20 KB/s."""
+KEYS_TTL = timedelta(minutes=10)
+"""botocore returns temporary keys only if they last at least this long."""
+_HINT = "Check AWS_PROFILE and the files in ~/.aws, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 
 
 def system_for(bucket: str) -> ObstoreSystem:
@@ -114,3 +123,29 @@ class _UploadSink(io.RawIOBase):
             self._send(bytes(data))
             self._has_failed = False
         return len(data)
+
+
+def settings_with_profile(variables: Mapping[str, str]) -> S3Settings:
+    """Return the settings of backups, with the keys of a profile if the variables have none. Raises InvalidArgument."""
+    has_profile = any(map(variables.get, PROFILES)) or any(map(os.path.exists, profile_files(variables)))
+    if not has_profile or variables.keys() & KEYS or is_true(variables, "AWS_SKIP_SIGNATURE"):
+        return read_settings(variables)
+    require_extras(["aws"])
+    try:
+        session = botocore.session.Session()
+        for role in ("container-role", "iam-role"):  # obstore asks for these, as it does for backups
+            session.get_component("credential_provider").remove(role)
+        if session.get_credentials() is None:
+            if any(map(variables.get, PROFILES)):
+                raise InvalidArgument(f"The AWS profile {session.profile or 'default'} has no keys.", hint=_HINT)
+            return read_settings(variables)
+        provider = Boto3CredentialProvider(session, ttl=KEYS_TTL)
+        keys, profile = provider(), session.get_scoped_config()
+    except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError, OSError, ValueError) as error:
+        reason = " ".join(str(error).split()).rstrip(".")
+        raise InvalidArgument(f"Cannot use the AWS profile: {reason}.", hint=_HINT) from None
+    own = dict(zip(KEYS, (keys["access_key_id"], keys["secret_access_key"]), strict=True))
+    settings = read_settings({**variables, **own})
+    if "region" in profile and not any(map(variables.get, REGIONS)):
+        settings.config["region"] = profile["region"]
+    return replace(settings, credential_provider=provider)

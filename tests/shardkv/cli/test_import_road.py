@@ -17,7 +17,7 @@ from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 from shardkv import Client, InvalidArgument, Overloaded, Table
 from shardkv.client.core.calls import PageCall
 from shardkv.importing import import_files, parts, storing
-from shardkv.importing.arrow.s3_profiles import settings_with_profile
+from shardkv.importing.arrow.s3 import settings_with_profile
 from tests.shardkv.cli.importing_world import write
 from tests.worlds.s3_mock import LOCATION, mock_s3
 
