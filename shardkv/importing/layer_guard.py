@@ -14,8 +14,8 @@ from shardkv.base.units import key_option, printable
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, TryAgain
 from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
-from shardkv.importing.patience import Patience
 from shardkv.importing.reader import ImportBatch, ReadOptions
+from shardkv.importing.retry_policy import ImportRetryPolicy
 from shardkv.importing.sources import ImportInput
 from shardkv.importing.storing import RETRY_S, with_progress
 from shardkv.importing.tasks import ImportMeter, Note
@@ -46,7 +46,7 @@ class LayerGuard:
         prefixes = possible_prefixes(batch.keys) - self.new
         if unknown := prefixes - self._existing.keys():
             try:
-                found = Patience(warn, RETRY_S).call(partial(owners_with, self._db._raw, unknown))
+                found = ImportRetryPolicy(warn, RETRY_S).call(partial(owners_with, self._db._raw, unknown))
             except AuthError as error:
                 problem = f"Cannot tell whether {part.name} has rows of a table, queue or log. {error.message}"
                 raise AuthError(problem, hint=error.hint) from error
@@ -135,4 +135,4 @@ def repair_imported(db: Client[bytes], prefixes: Collection[bytes], meter: Impor
         owners = owners_with(db._raw, prefixes)
         repair_all(db._raw, owners, ALL_KEYS, report, "All rows are stored")
 
-    Patience(meter.note, RETRY_S).call(repair)
+    ImportRetryPolicy(meter.note, RETRY_S).call(repair)

@@ -24,9 +24,9 @@ from shardkv.errors import (
 from shardkv.importing import storing
 from shardkv.importing.blocks import decode_columns
 from shardkv.importing.parts import InputPart
-from shardkv.importing.patience import Patience
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.records import LOAD_RECORDS, RecordRules, TableBatch, known_fields
+from shardkv.importing.retry_policy import ImportRetryPolicy
 from shardkv.importing.tasks import Note
 from shardkv.layers.blocking import RawTransaction
 from shardkv.tables.blocking.inserts import count_new, expects_new, try_insert
@@ -47,7 +47,7 @@ class RecordLoader:
         self._store = db.table(table)._store
         self._schema = schema_of(table)
         self._part = part
-        self._patience = Patience(warn, storing.RETRY_S)
+        self._retry_policy = ImportRetryPolicy(warn, storing.RETRY_S)
         self._step = LOAD_RECORDS
         """The records that fit into a transaction."""
         self._synonyms: dict[str, set[str]] = {}
@@ -83,9 +83,9 @@ class RecordLoader:
                 raise self._part.bad(batch.lines[rows[0]], why, hint) from error
             if isinstance(error, UniqueViolation):
                 error.hint = "Change one of them, in the file or in the table."
-            self._patience.pause_or_raise(error)
+            self._retry_policy.pause_or_raise(error)
             return []
-        self._patience.reset()
+        self._retry_policy.reset()
         self._step = min(LOAD_RECORDS, self._step + self._step // 16 + 1)
         return stored
 

@@ -17,10 +17,10 @@ from shardkv.importing.key_check import KeyCheck, KeyLogs
 from shardkv.importing.layer_guard import LayerGuard, look_ahead, repair_imported
 from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
-from shardkv.importing.patience import Patience
 from shardkv.importing.progress_files import RESUME_HINT, FinishedParts, ProgressFile
 from shardkv.importing.reader import ImportBatch, ReadOptions
 from shardkv.importing.repeated_keys import KeyLog
+from shardkv.importing.retry_policy import ImportRetryPolicy
 from shardkv.importing.sources import ImportInput, open_source
 from shardkv.importing.storing import check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
@@ -75,7 +75,7 @@ def import_files(
         raise InvalidArgument("`resume` needs the `progress_file` of the earlier run.")
     rules = RowRules(ReadOptions(**options), db._limits)
     meter = ImportMeter(on_progress)
-    Patience(meter.note).call(db.ping)
+    ImportRetryPolicy(meter.note).call(db.ping)
     found = open_source(source, rules, map, meter, resume=resume)
     record = FinishedParts(progress_file if found.can_resume else None, meter.note)
     return store_input(
@@ -97,7 +97,7 @@ def store_input(
 ) -> ImportResult:
     """Store the parts in the keyspace of `db`, or in the table of `rules`."""
     if rules.table is not None and not rules.table.ignore_migrations:
-        Patience(meter.note).call(partial(adopt_migrations, db, rules.table, found.parts, meter.note))
+        ImportRetryPolicy(meter.note).call(partial(adopt_migrations, db, rules.table, found.parts, meter.note))
     begun = record.start_owners(db.keyspace, resume=resume)
     ahead = set() if rules.table else look_ahead(db, found, rules, begun, meter)
     parts = record.start(found, rules, db.keyspace, resume=resume)
@@ -173,7 +173,7 @@ class _PartWriter:
         caller = self.caller
         db = caller.db if caller else client_at(self.locator)
         if are_provisional(db._limits):
-            Patience(warn).call(db.ping)
+            ImportRetryPolicy(warn).call(db.ping)
         table = self.rules.table
         store = RecordLoader(db, table, part, warn).store if table else partial(self._put, db, part, warn)
         log = self.new_log(part)

@@ -15,8 +15,8 @@ from shardkv.errors import (
     ShardKVError,
     from_wire,
 )
-from shardkv.importing.patience import Patience
 from shardkv.importing.progress_files import RESUME_HINT
+from shardkv.importing.retry_policy import ImportRetryPolicy
 from shardkv.wire.frames import EXPIRES_AT
 lazy from shardkv.client.blocking.client import Client
 
@@ -40,7 +40,7 @@ def store_columns(
     Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
     """
     default_ms = to_ttl_ms(ttl)
-    patience = Patience(warn, RETRY_S)
+    policy = ImportRetryPolicy(warn, RETRY_S)
     while True:
         now_ms = int(time.time() * 1000)
         is_live = [not expiry or expiry > now_ms for expiry in expiries]
@@ -54,7 +54,7 @@ def store_columns(
             db._run(calls, None)
             return is_live
         except ShardKVError as error:
-            patience.pause_or_raise(error)
+            policy.pause_or_raise(error)
 
 
 def check_site(db: Client[Any], since: float) -> None:

@@ -26,8 +26,8 @@ from shardkv.importing.blocks import RowColumns
 from shardkv.importing.layer_guard import repair_imported
 from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
-from shardkv.importing.patience import Patience
 from shardkv.importing.reader import ImportBatch, ReadOptions
+from shardkv.importing.retry_policy import ImportRetryPolicy
 from shardkv.importing.sources import BUILD_SUFFIX, ImportInput, open_source
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap, run_tasks
 from shardkv.limits import SHARDS_MAX, Limits
@@ -113,16 +113,16 @@ def bulk_load(
     """
     name = check_name(keyspace, "keyspace")
     meter = ImportMeter(on_progress)
-    patiently = Patience(meter.note).call
+    retrying = ImportRetryPolicy(meter.note).call
     cluster = admin._for_backup(0, None)
     split_keys = [pack_text(key, "key") for key in split_at]
-    wanted = _destination(patiently(cluster.topology), name, partition, shards, split_keys, replicas)
-    limits = patiently(lambda: cluster.connection.query("backup_view", Limits, field="limits"))
+    wanted = _destination(retrying(cluster.topology), name, partition, shards, split_keys, replicas)
+    limits = retrying(lambda: cluster.connection.query("backup_view", Limits, field="limits"))
     rules = RowRules(ReadOptions(**options), limits)
     build = _new_build(build_dir, wanted, rules, memory_bytes)
     unfinished = _unfinished(build, resume=resume)
     if not replace and unfinished is None:  # a resumed load may find its own rows, which the restore can tell
-        patiently(lambda: _check_empty(admin, wanted.topology, name))
+        retrying(lambda: _check_empty(admin, wanted.topology, name))
     if replace and (warning := _change_of_kind(wanted)):
         meter.note(warning)
     found = open_source(source, rules, map, meter, resume=resume)

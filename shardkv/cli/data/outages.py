@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import ShardKVError
-from shardkv.importing.patience import Patience
+from shardkv.importing.retry_policy import ImportRetryPolicy
 lazy from shardkv.client.blocking import client_partitions
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.snapshot import Snapshot
@@ -19,8 +19,8 @@ class RowsWithTtls(NamedTuple):
     """At the time of the snapshot, or else of the page. 0: the key never expires."""
 
 
-def _patience(advice: str = "") -> Patience:
-    return Patience(lambda text: _warn(f"{text} {advice}".rstrip()), client_partitions.PATIENCE_S)
+def _retry_policy(advice: str = "") -> ImportRetryPolicy:
+    return ImportRetryPolicy(lambda text: _warn(f"{text} {advice}".rstrip()), client_partitions.PATIENCE_S)
 
 
 def _warn(text: str) -> None:
@@ -33,20 +33,20 @@ def despite_overload[Result](read: Callable[[], Result]) -> Result:
 
     Once the cluster has answered, a slow file, pipe or source must not look like a failed connection.
     """
-    result = Patience(_warn).call(read)
+    result = ImportRetryPolicy(_warn).call(read)
     cancel_slow_message()
     return result
 
 
 def patiently[Result](read: Callable[[], Result], advice: str = "") -> Result:
     """`advice`: follows each message about a wait."""
-    return _patience(advice).call(read)
+    return _retry_policy(advice).call(read)
 
 
 def patient_pages(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Iterator[RowsWithTtls]:
     """Yield the rows of a scan in pages, of which none is empty. After an outage, continue at the next row."""
     scan = source.scan(with_ttl=True, **bounds)
-    patience = _patience()
+    policy = _retry_policy()
     cursor = None
     while True:
         try:
@@ -56,7 +56,7 @@ def patient_pages(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Ite
             return
         except ShardKVError as error:
             if scan.cursor != cursor:  # it has advanced since the last one
-                patience.reset()
+                policy.reset()
                 cursor = scan.cursor
-            patience.pause_or_raise(error)
+            policy.pause_or_raise(error)
             scan = source.scan(with_ttl=True, cursor=cursor, **bounds)

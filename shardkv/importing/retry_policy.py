@@ -1,4 +1,4 @@
-"""`Patience`: how long imports and exports retry. An outage ends them after a time, but an overload never does."""
+"""How long imports and exports retry. An outage ends them after a time, but an overload never does."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ SWITCH_FACTOR = 10
 """A switch of sites may take this many times as long as an outage, before it is cancelled."""
 
 
-class Patience:
+class ImportRetryPolicy:
     """An `OutagePolicy` that warns of each outage, and of the first overload. By default, it waits only for that."""
 
     def __init__(self, warn: Note, outage_s: float = 0) -> None:
