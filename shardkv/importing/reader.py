@@ -16,6 +16,7 @@ from shardkv.base.units import seconds_to_ms
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, stored_rows, templated_rows
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.csv_reader import DelimitedFile
 from shardkv.importing.header import DELIMITERS, HeaderPlace, find_header
 from shardkv.importing.json_records import array_block, array_records, line_block, line_records
 from shardkv.importing.key_notations import SAMPLE_ROWS
@@ -34,7 +35,6 @@ from shardkv.importing.rows import (
     stored_row,
     with_columns,
 )
-from shardkv.importing.table import DelimitedFile
 from shardkv.limits import DEFAULT_LIMITS, Limits
 
 FORMATS = ("jsonl", "csv", "tsv", "parquet", "arrow")

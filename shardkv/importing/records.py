@@ -22,13 +22,13 @@ from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, decode_columns
 from shardkv.importing.cells import KINDS, TEXT_MARK, checked_json, json_of, looks_marked, loses_digits, plain_column
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.csv_reader import DelimitedFile, text_of_cell
 from shardkv.importing.descriptions import EXACT_FIELDS, EXPIRY, OWN_COLUMNS, ExportDescription
 from shardkv.importing.json_objects import encode_objects
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import InputPart
 from shardkv.importing.reader import TEXT_OPTIONS, ColumnReader, ImportBatch, ReadOptions
 from shardkv.importing.rows import Columns, FolderColumns, expiry_of, folded, listed, quoted
-from shardkv.importing.table import DelimitedFile, text_of_cell
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.tables.columns import id_column_in
 from shardkv.tables.definition import TableDefinition, parse_document

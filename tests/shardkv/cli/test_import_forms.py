@@ -14,7 +14,7 @@ import pytest
 import xxhash
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing import decoding, lines, parts, table
+from shardkv.importing import csv_reader, decoding, lines, parts
 from shardkv.importing.reader import ImportReader, ReadOptions
 
 CSV = "id,name\n1,Crème\n2,Tray\n"
@@ -231,7 +231,7 @@ def test_random_files_at_any_chunk_boundary(monkeypatch):
 
 
 def test_only_delimiters_outside_quotes_count_as_columns(monkeypatch):
-    monkeypatch.setattr(table, "COLUMNS_MAX", 5)
+    monkeypatch.setattr(csv_reader, "COLUMNS_MAX", 5)
     assert len(items_of('id,a\n1,",,,,,,"",,,,,\n,,,,,,"\n')) == 1
     assert len(items_of('id,a\n1, ",,,,,,"\n', skip_spaces=True)) == 1
     for row in ("1,2,3,4,5,6", '1",2,3,4,5,6"', '"\n",' * 6):
