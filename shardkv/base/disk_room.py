@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-ROOM_BYTES = 1024 * 1024
+BALLAST_BYTES = 1024 * 1024
 """Size of the reserve file. A start writes less than this."""
 FREE_SPACE_FACTOR = 16
 """The reserve file is created only if this many times its size is free."""
@@ -20,7 +20,7 @@ _PROBE, _BALLAST = "probe.tmp", "ballast"
 
 
 def takes_writes(directory: str | Path) -> bool:
-    """Return whether `ROOM_BYTES` can be written and synced in `directory`. Blocks on the disk."""
+    """Return whether `BALLAST_BYTES` can be written and synced in `directory`. Blocks on the disk."""
     path = os.path.join(directory, _PROBE)
     try:
         _write_zeros(path)
@@ -33,7 +33,7 @@ def takes_writes(directory: str | Path) -> bool:
 
 
 class Ballast:
-    """A reserve file of `ROOM_BYTES` in the data directory, deleted if the disk is full when the process starts."""
+    """A reserve file of `BALLAST_BYTES` in the data directory, deleted if the disk is full when the process starts."""
 
     def __init__(self, directory: str | Path) -> None:
         self._path = os.path.join(directory, _BALLAST)
@@ -42,7 +42,7 @@ class Ballast:
         """Delete the file if the disk is full. Call this first at every start."""
         with suppress(OSError):
             disk = os.statvfs(os.path.dirname(self._path))
-            if disk.f_bavail * disk.f_frsize < ROOM_BYTES:
+            if disk.f_bavail * disk.f_frsize < BALLAST_BYTES:
                 os.unlink(self._path)
 
     async def keep(self) -> None:
@@ -57,7 +57,7 @@ class Ballast:
     def _create(self) -> None:
         try:
             disk = os.statvfs(os.path.dirname(self._path))
-            if disk.f_bavail * disk.f_frsize > FREE_SPACE_FACTOR * ROOM_BYTES:
+            if disk.f_bavail * disk.f_frsize > FREE_SPACE_FACTOR * BALLAST_BYTES:
                 _write_zeros(self._path)
         except OSError:
             with suppress(OSError):
@@ -70,7 +70,7 @@ def _write_zeros(path: str) -> None:
     with suppress(FileNotFoundError):
         os.unlink(path)
     with open(path, "xb", buffering=0) as file:
-        remaining_bytes = ROOM_BYTES
+        remaining_bytes = BALLAST_BYTES
         while remaining_bytes:
             remaining_bytes -= file.write(bytes(remaining_bytes))
         os.fsync(file.fileno())

@@ -51,7 +51,7 @@ def file_findings(host: HostRecord, credentials: Path, copy_bytes: int | None = 
         yield HostFinding("config", f"No service can start with {layout.CONFIG_FILE}. {problems} Correct the file.")
         return
     yield from _reading_findings(config)
-    yield from _room_findings(host, config.engine.disk_reserve_bytes, copy_bytes)
+    yield from _disk_space_findings(host, config.engine.disk_reserve_bytes, copy_bytes)
     own = [getattr(config.tls, f"{part}_file") or f"{layout.ETC}/{part}.pem" for part in _PARTS]
     yield from _certificate_findings(host, own, credentials, tls_name(host, config))
     if host.member:
@@ -135,20 +135,20 @@ def _is_closed_to(user: int, path: Path) -> bool:
     return status.st_uid != user and not status.st_mode & (0o022 if is_written else 0o044)
 
 
-def _room_findings(host: HostRecord, reserve_bytes: int, copy_bytes: int | None) -> Iterator[HostFinding]:
+def _disk_space_findings(host: HostRecord, reserve_bytes: int, copy_bytes: int | None) -> Iterator[HostFinding]:
     existing = [_nearest_existing(Path(place.directory)) for place in host.places]
     one_per_disk = {path.stat().st_dev: path for path in existing}.values()
     free = {str(path): shutil.disk_usage(path).free for path in one_per_disk}
-    room_bytes = sum(max(0, each - reserve_bytes) for each in free.values())
+    available_bytes = sum(max(0, each - reserve_bytes) for each in free.values())
     remedy = "Free some space, or pass another disk to `host up` with --disk DIR."
-    if copy_bytes and room_bytes < copy_bytes:
+    if copy_bytes and available_bytes < copy_bytes:
         problem = f"A copy of the data takes about {size_text(copy_bytes)}"
-        problem += f", but there is room for {size_text(room_bytes)} in {', '.join(free)}."
+        problem += f", but there is room for {size_text(available_bytes)} in {', '.join(free)}."
         yield HostFinding("room", f"{problem} {remedy}", stops=len(host.founders) == 3)  # of five, others may take more
     for path, free_bytes in free.items():
         if free_bytes < reserve_bytes:
             problem = f"{path} has {size_text(free_bytes)} free, and writes fail below {size_text(reserve_bytes)}."
-            yield HostFinding("room", f"{problem} {remedy}", stops=copy_bytes is not None and not room_bytes)
+            yield HostFinding("room", f"{problem} {remedy}", stops=copy_bytes is not None and not available_bytes)
 
 
 def _nearest_existing(path: Path) -> Path:

@@ -56,17 +56,17 @@ def taking_over(
 
 
 @contextmanager
-def advising_on_room(site: SiteAccess) -> Iterator[None]:
+def advising_on_disk_space(site: SiteAccess) -> Iterator[None]:
     """Replace the advice of a full node, which is to delete keys. A standby refuses that."""
     try:
         yield
     except DiskFull as error:
         if "reserve_bytes" in error.detail or "steps" in error.detail:  # else it is the location that is full
-            _advise_on_room(error, site.cluster.topology())
+            _advise_on_disk_space(error, site.cluster.topology())
         raise
 
 
-def _advise_on_room(error: ShardKVError, topology: Topology) -> None:
+def _advise_on_disk_space(error: ShardKVError, topology: Topology) -> None:
     advised(
         error,
         "Free space on the disks of this standby, or enlarge them. Or ",
@@ -440,7 +440,7 @@ class Applier:
                 raise
             except ShardKVError as error:
                 if isinstance(error, DiskFull):
-                    _advise_on_room(error, self._topology)
+                    _advise_on_disk_space(error, self._topology)
                 for name in copy.marks:
                     self._note_problem(name, str(error), COPY_RETRY_S)
             else:

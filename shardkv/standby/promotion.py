@@ -18,7 +18,7 @@ from shardkv.base.units import time_text
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, TERM_GAP, skip_terms, term_above
 from shardkv.control.status.role_status import BEHIND_AFTER_S, early_expiry_finding
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
-from shardkv.standby.applier import advising_on_room, taking_over
+from shardkv.standby.applier import advising_on_disk_space, taking_over
 from shardkv.standby.expiry import note_early_expiry, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion_records import (
@@ -94,7 +94,7 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
     with _naming_the_other_way():
         first_marks = source.last_marks()
     site.cluster.limit.leaves("This cluster is still a standby.", _REPEAT)
-    with advising_on_room(site), taking_over(site, role, source, gap_s=GAP_WAIT_S) as applier:
+    with advising_on_disk_space(site), taking_over(site, role, source, gap_s=GAP_WAIT_S) as applier:
         with _naming_the_other_way():  # first, so that a standby that cannot take over does not stop its source
             marks = applier.catch_up(accepts_gaps=True)
         positions = applier.positions
@@ -212,7 +212,7 @@ def promote_as_it_is(site: SiteAccess, role: RoleDocument, *, is_rehearsal: bool
     while (positions := complete_positions(site, role)).between(site.cluster.topology()) and time.monotonic() < end:
         time.sleep(POLL_S)
     _check_whole(positions, site.cluster.topology())  # an applier that has its step in memory must not be ended
-    with advising_on_room(site), closing(displacing(site, role)) as writer:
+    with advising_on_disk_space(site), closing(displacing(site, role)) as writer:
         writer.start()
         positions, claim = complete_positions(site, role), None
         if not is_rehearsal:

@@ -20,7 +20,7 @@ from shardkv.errors import (
     UnknownKeyspace,
     UnsupportedFormat,
 )
-from shardkv.standby.applier import Applier, advising_on_room
+from shardkv.standby.applier import Applier, advising_on_disk_space
 from shardkv.standby.peer_monitor import PeerMonitor
 from shardkv.standby.replication_lag import ReplicationLag
 from shardkv.standby.source import StandbySource
@@ -70,7 +70,7 @@ class StandbyRun:
                 if self._is_taken(role):
                     self._wait("Another command is applying the changes. Waiting until it ends.")
                 else:
-                    with advising_on_room(self._site):
+                    with advising_on_disk_space(self._site):
                         self._apply(role)
             except FINAL_ERRORS:
                 raise

@@ -20,7 +20,7 @@ from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, Cluster
 from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.location.format import SavedKeyspace, SavedShard
 from shardkv.backup.location.repository import Repository
-from shardkv.backup.restoring.room import StagedShard, check_room
+from shardkv.backup.restoring.disk_space import StagedShard, check_disk_space
 from shardkv.backup.restoring.swap_checks import SEQNO_BITS
 from shardkv.backup.restoring.upload import Uploader
 from shardkv.backup.results import Progress
@@ -174,7 +174,7 @@ class LostShards:
             if not shards.keys() >= saved.keys():
                 raise ShardUnavailable(f"Node {node} is not ready for the saved files.")
             due += [StagedShard(shards[start], each, 1, needs_upload=True) for start, each in saved.items()]
-        check_room(self.cluster, self.repository, topology, due, only_warns=self.try_anyway)
+        check_disk_space(self.cluster, self.repository, topology, due, only_warns=self.try_anyway)
         uploader = Uploader(self.cluster, self.repository, topology, self._note_installed)
         uploader.run({each.document.id: each.saved for each in due})
         return True

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 from shardkv.backup.cluster import PAUSE_MAX_S, PAUSE_MIN_S, RETRIED
 from shardkv.backup.restoring import swap_checks
+from shardkv.backup.restoring.disk_space import StagedShard, check_disk_space
 from shardkv.backup.restoring.refill_meter import RefillMeter
-from shardkv.backup.restoring.room import StagedShard, check_room
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
 from shardkv.backup.restoring.upload import Uploader, is_installed
 from shardkv.backup.results import Progress
@@ -40,7 +40,7 @@ class Stagings:
         """Fill the stagings, and swap them in. Return the primaries of the shards that they replace."""
         for target in targets:
             self._stage(topology, target)
-        self._check_room(targets)
+        self._check_disk_space(targets)
         self.cluster.retrying(lambda: self._upload(targets), self.source.report)
         while True:
             self._wait_replicated(targets)
@@ -87,7 +87,7 @@ class Stagings:
         for batch in batches(bounds):
             self.cluster.change("restore_place", staging=target.staging, bounds=batch)
 
-    def _check_room(self, targets: list[RestoreTarget]) -> None:
+    def _check_disk_space(self, targets: list[RestoreTarget]) -> None:
         """Only the placed shards show which disk gets how much. A refusal drops the stagings that are still empty."""
         topology, shards = self._topology(targets), []
         for target in targets:
@@ -98,7 +98,7 @@ class Stagings:
                     needs_upload = not is_installed(self.cluster, topology, shard.id, saved[shard.start])
                 shards.append(StagedShard(shard, saved[shard.start], target.replicas, needs_upload))
         try:
-            check_room(self.cluster, self.source.repository, topology, shards, only_warns=self.request.try_anyway)
+            check_disk_space(self.cluster, self.source.repository, topology, shards, only_warns=self.request.try_anyway)
         except DiskFull:
             self.drop([target.staging for target in targets if not target.is_resumed])
             raise

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.location.format import SavedShard, SavedTable
 from shardkv.backup.location.repository import Repository, open_objects
-from shardkv.backup.restoring import room, swap_checks
+from shardkv.backup.restoring import disk_space, swap_checks
 from shardkv.backup.restoring.minimum_size import minimum_size
 from shardkv.backup.restoring.upload import Uploader
 from shardkv.cli.main import main
@@ -28,7 +28,7 @@ def leave_room(monkeypatch, room_of):
         return replace(report, file_system=node, free_bytes=report.reserve_bytes + room_of(node), disk_log_bytes=0)
 
     monkeypatch.setattr(swap_checks, "report_of", report_of)
-    monkeypatch.setattr(room, "RECHECK_S", 0)
+    monkeypatch.setattr(disk_space, "RECHECK_S", 0)
 
 
 def test_only_a_restore_that_cannot_fit_is_refused(world, tmp_path, monkeypatch):
@@ -185,11 +185,11 @@ def test_what_a_compaction_may_free_does_not_count_against_a_restore():
 )
 def test_followers_count_wherever_they_may_go(disks, short, monkeypatch):
     """A shard of 100 bytes with three replicas is uploaded to `a`. The nodes in one name share a disk."""
-    monkeypatch.setattr(room, "active_nodes", lambda topology: [*"abcd"])
+    monkeypatch.setattr(disk_space, "active_nodes", lambda topology: [*"abcd"])
     document = SimpleNamespace(node="a", replicas=["a"], holders=["a"])
-    shards = [room.StagedShard(document, SimpleNamespace(size=100), 3, needs_upload=True)]
-    sites = [room._Disk([*nodes], free, 0) for nodes, free in disks.items()]
-    found = room._shortage(None, sites, shards, lambda each: 100, frees_logs=True)
+    shards = [disk_space.StagedShard(document, SimpleNamespace(size=100), 3, needs_upload=True)]
+    sites = [disk_space._Disk([*nodes], free, 0) for nodes, free in disks.items()]
+    found = disk_space._shortage(None, sites, shards, lambda each: 100, frees_logs=True)
     assert (found and "".join(found.nodes)) == short
 
 

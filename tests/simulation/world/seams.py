@@ -79,7 +79,7 @@ def _replace_threads_and_sockets():
     transfer.Transfer.run = _run_in_turn
     meter.resident_bytes = lambda: 50 << 20  # the real one imports psutil in each story
     importlib.import_module("shardkv_node.runtime.budgets").UPDATES_PER_MEASUREMENT = 2  # stories are short
-    disk_room.ROOM_BYTES = 4096
+    disk_room.BALLAST_BYTES = 4096
     connection.open_socket = lambda address, tls, deadline, *_: (network.BlockingSocket(address, deadline), None)
     system.has_kernel_timeouts = lambda sock: False
     system.uptime_s = lambda: scheduler.current().clock.uptime_s()

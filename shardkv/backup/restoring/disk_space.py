@@ -1,7 +1,7 @@
-"""Checks the room on each disk, before a restore uploads anything.
+"""Checks the free space on each disk, before a restore uploads anything.
 
 Invariant: it refuses only what cannot fit even at best: with the shards compacted at once, with the logs of the nodes
-deleted, and with the followers placed wherever there is room. If it may fit only that way, it warns.
+deleted, and with the followers placed wherever there is space. If it may fit only that way, it warns.
 One assumption remains, which minimum_size.py names. So the refusal says how to try anyway.
 """
 
@@ -28,7 +28,7 @@ from shardkv.topology.view import Topology
 from shardkv.wire.messages import ReportRequest
 
 RECHECK_S = 1.0
-"""Before a refusal, it checks again for as long as the room grows: the files of a dropped keyspace go one by one."""
+"""Before a refusal, it checks again for as long as the space grows: the files of a dropped keyspace go one by one."""
 
 
 @dataclass(frozen=True)
@@ -37,13 +37,13 @@ class StagedShard:
     saved: SavedShard
     replicas: int
     needs_upload: bool
-    """False: an interrupted restore has installed it, so it has already taken its room."""
+    """False: an interrupted restore has installed it, so it has already taken its space."""
 
 
 @dataclass
 class _Disk:
     nodes: list[str]
-    room: float
+    available: float
     """Free bytes above the reserve; infinite if that is not known."""
     log_bytes: int
     """What its nodes may free by deleting their logs."""
@@ -53,14 +53,14 @@ class _Disk:
 class _Shortage:
     nodes: list[str]
     needed: int
-    room: float
+    available: float
 
     def describe(self, verb: str) -> str:
         where = f"the disk{'s' * (len(self.nodes) > 1)} of {', '.join(self.nodes)}"
-        return f"{verb} {size_text(self.needed)} on {where}, with {size_text(self.room)} free above the reserve."
+        return f"{verb} {size_text(self.needed)} on {where}, with {size_text(self.available)} free above the reserve."
 
 
-def check_room(
+def check_disk_space(
     cluster: Cluster, repository: Repository, topology: Topology, shards: Sequence[StagedShard], *, only_warns: bool
 ) -> None:
     """Raises DiskFull."""
@@ -69,11 +69,11 @@ def check_room(
     now_ms, end = time.time_ns() // 1_000_000, time.monotonic() + cluster.timeout_s
     saved = {each.document.id: each.saved for each in shards}
 
-    @cache  # it reads the dump, so only when the room is short
+    @cache  # it reads the dump, so only when the space is short
     def lasting(shard: int) -> int:
         return minimum_size(saved[shard], dump_of(repository, saved[shard]), now_ms)
 
-    room_before = -inf
+    available_before = -inf
     while True:
         disks = _disks(cluster, topology)
         likely = _shortage(topology, disks, shards, lambda each: each.saved.size, frees_logs=False)
@@ -87,16 +87,16 @@ def check_room(
             cluster.on_progress(Progress("preparing", warning=warning))
             return
         is_dropping = any(each.dropped for each in cluster.topology().keyspace_documents.values())
-        if time.monotonic() > end or not (is_dropping or certain.room > room_before):
+        if time.monotonic() > end or not (is_dropping or certain.available > available_before):
             raise refusal(
                 DiskFull,
                 certain.describe("This restore cannot fit. It needs at least"),
                 (Step("free_disk", certain.nodes), ", or ", node_addition(cluster.topology()), ". "),
                 "Or restore less, with --keyspace, --prefix or --replicas. If you deleted mainly large values just "
                 "before the backup, it may need less room: pass --try-anyway.",
-                detail={"needed_bytes": certain.needed, "room_bytes": int(certain.room)},
+                detail={"needed_bytes": certain.needed, "room_bytes": int(certain.available)},
             )
-        room_before = certain.room
+        available_before = certain.available
         cluster.on_progress(Progress("preparing"))
         time.sleep(RECHECK_S)
 
@@ -111,7 +111,7 @@ def _disks(cluster: Cluster, topology: Topology) -> list[_Disk]:
         identity = (topology.nodes[name].host, report.file_system) if report.file_system else (name, "")
         disk = disks.setdefault(identity, _Disk([], 0, 0))
         disk.nodes.append(name)
-        disk.room = max(disk.room, report.free_bytes - report.reserve_bytes)
+        disk.available = max(disk.available, report.free_bytes - report.reserve_bytes)
         disk.log_bytes += report.disk_log_bytes or 0
     return [*disks.values()]
 
@@ -140,13 +140,13 @@ def _shortage(
             if is_uploaded_here:  # it is compacted only once it is complete
                 largest_upload[number] = max(largest_upload[number], shard.saved.size)
 
-    rooms = [disk.room + disk.log_bytes * frees_logs for disk in disks]
+    by_disk = [disk.available + disk.log_bytes * frees_logs for disk in disks]
     for number, disk in enumerate(disks):
-        if (needed := max(least[number], largest_upload[number])) > rooms[number]:
-            return _Shortage(disk.nodes, needed, disk.room)
-    full = [number for number, room in enumerate(rooms) if room < most[number]]
+        if (needed := max(least[number], largest_upload[number])) > by_disk[number]:
+            return _Shortage(disk.nodes, needed, disk.available)
+    full = [number for number, available in enumerate(by_disk) if available < most[number]]
     needed = total - sum(most[number] for number in most if number not in full)
-    if not full or needed <= sum(rooms[number] for number in full):
+    if not full or needed <= sum(by_disk[number] for number in full):
         return None
     nodes = sorted(name for number in full for name in disks[number].nodes)
-    return _Shortage(nodes, needed, sum(disks[number].room for number in full))
+    return _Shortage(nodes, needed, sum(disks[number].available for number in full))
