@@ -28,10 +28,9 @@ from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import until_first
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.systemd import report_start
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
+from shardkv.transport.serving.systemd import report_start
 from shardkv.wire.frames import Call, Reply, payload_of
 from shardkv.wire.hello import WAITS_FOR_CLOCK, Identity
 from shardkv.wire.messages import Op, ReportRequest, raw

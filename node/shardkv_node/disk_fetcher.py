@@ -22,7 +22,7 @@ from time import monotonic
 
 from shardkv.metrics import DISK_STAGE
 from shardkv.transport.loop import tick_of
-from shardkv.transport.stages import Stage
+from shardkv.transport.serving.admission.stages import Stage
 from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
 from shardkv_node.engine.rows.source import MissingPiece
 from shardkv_node.engine.tables.open_files import AHEAD_PER_MISS, IN_FLIGHT_MAX, OpenFiles

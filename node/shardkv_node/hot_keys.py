@@ -17,9 +17,9 @@ from shardkv.errors import Overloaded
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import Tasks
-from shardkv.transport.meter import CONFLICTS
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server, reply_with
+from shardkv.transport.serving.meter import CONFLICTS
+from shardkv.transport.serving.server import Server, reply_with
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Answer, Call, Read, Refused, Request, Values, Write, shard_of
 from shardkv.wire.hot_keys import CALL_BYTES, KeyLoad, KeySample, SampleReply, SampleRequest
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Kind, Op, Page, ScanRequest

@@ -7,7 +7,7 @@ import xxhash
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
 from shardkv.locks.queues import LockQueues
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.lock_turns import LockTurn

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from shardkv.errors import InvalidArgument
 from shardkv.metrics import Span
 from shardkv.topology.view import Topology
-from shardkv.transport.slow_log import Explanation
+from shardkv.transport.serving.slow_log import Explanation
 from shardkv.wire.frames import Call, Request, Write, shard_of
 from shardkv.wire.operations import routes_of
 from shardkv_node.engine.store import Store

@@ -7,7 +7,7 @@ Invariant: writes that wait on the node, for a lock or a slow replica, hold the 
 """
 
 from shardkv.limits import Limits
-from shardkv.transport.turns import Turns
+from shardkv.transport.serving.admission.turns import Turns
 
 WINDOW_DIVISOR = 4
 """The window is this fraction (1/4) of the limits of a connection. By default that is two full groups of the node, so

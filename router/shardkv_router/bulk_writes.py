@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from shardkv.errors import ShardKVError
-from shardkv.transport.admission import overloaded
 from shardkv.transport.channel import Channel
+from shardkv.transport.serving.admission.load_limits import overloaded
 from shardkv.wire.frames import Call, Refused, Reply, Rows, Written
 from shardkv.wire.messages import NOTHING, Op
 from shardkv_router.bulk_window import BulkWindow

@@ -15,10 +15,10 @@ from shardkv.errors import InvalidArgument
 from shardkv.metadata.monitoring import ask_servers, slow_requests
 from shardkv.metrics import SlowRequest, SlowRequests
 from shardkv.topology.view import Topology
-from shardkv.transport.client_list import CLIENTS_PER_STEP
-from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.security.access import Rights
-from shardkv.transport.server import Server
+from shardkv.transport.serving.client_list import CLIENTS_PER_STEP
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.clients import ClientPart, Clients, ClientsRequest, Disconnect, HeldSnapshot, OpenCall, OwnClients
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op

@@ -18,7 +18,7 @@ from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
 from shardkv.transport.security.access import Rights
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Call, RawAnswer, Reply
 from shardkv.wire.messages import Op, raw
 from shardkv.wire.spans import Span

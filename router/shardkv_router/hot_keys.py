@@ -9,8 +9,8 @@ from collections.abc import Callable
 from shardkv.errors import AuthError, ShardKVError, ShardUnavailable
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server, reply_with
+from shardkv.transport.serving.server import Server, reply_with
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity

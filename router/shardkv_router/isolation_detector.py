@@ -29,8 +29,8 @@ from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import CLUSTER_KEY, RouterDocument
 from shardkv.transport.address import is_socket
 from shardkv.transport.channel import Channel
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op

@@ -15,7 +15,7 @@ from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import KEYSPACES
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 
 WAIT_S = 2.0
 """Longest wait, if the metadata is silent. A request also keeps half of its time, so that it gets its refusal."""

@@ -9,8 +9,8 @@ import time
 from msgspec.structs import replace
 
 from shardkv.control.status.old_access_uses import OldAccessReport, OldAccessUse, merged
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import ServerConnection
 
 log = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from shardkv.errors import ShardKVError
 from shardkv.transport.channel import Channel
-from shardkv.transport.frame_connection import FrameConnection
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import CallPostponed
+from shardkv.transport.serving.frame_connection import FrameConnection
+from shardkv.transport.serving.server import CallPostponed
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Reply
 from shardkv_router.retry import LAST_TRY_S
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Sequence
 import msgspec
 
 from shardkv.transport.channel import Channel
-from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.serving.frame_connection import FrameConnection
 from shardkv_router.client_request import NodeRequest, RowSlice
 
 

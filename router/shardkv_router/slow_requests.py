@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from shardkv.topology.view import Topology
-from shardkv.transport.slow_log import Explanation
+from shardkv.transport.serving.slow_log import Explanation
 from shardkv.wire.frames import Call, Request
 from shardkv_router.client_request import RowSlice
 from shardkv_router.combining import CombinedRequest

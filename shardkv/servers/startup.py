@@ -34,7 +34,7 @@ from shardkv.errors import (
 from shardkv.limits import Limits, reserved_connections
 from shardkv.transport.address import format_address, is_loopback, is_socket, parse_address, problem_of
 lazy from shardkv.base.secret_file import SecretFile
-lazy from shardkv.transport.server import Server
+lazy from shardkv.transport.serving.server import Server
 lazy from shardkv.transport.tls import Tls
 
 EXIT_OK = 0

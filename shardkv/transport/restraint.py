@@ -13,9 +13,8 @@ import asyncio
 
 from shardkv.errors import Overloaded, ShardKVError
 from shardkv.transport.channel import Channel, sender_clock
-from shardkv.transport.waiting_line import rank_of
 from shardkv.wire.frames import Refused, Reply, Request, Write
-from shardkv.wire.operations import Work, is_short, work_of
+from shardkv.wire.operations import Work, is_short, rank_of, work_of
 
 SENT_PER_ANSWER = 1.6
 """The node must still refuse enough to keep its requests ranked."""

@@ -8,6 +8,7 @@ Invariant: each `Op` has an entry. One that lacks it, or its `scope`, is denied 
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 
+from shardkv.base.hybrid_clock import COUNTER_BITS
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
 from shardkv.wire import access_scope
@@ -26,6 +27,10 @@ RENEWAL_BYTES_MAX = 64
 """A longer request inside IN_SNAPSHOT is a read, and need not be decoded to see that."""
 SHORT_ROWS = 64
 """A request for at most this many rows is short."""
+RANK_MS = 64
+"""Deadlines within this time share a rank, since the parts of a call are not sent in the same millisecond."""
+GOLDEN_RATIO = 0.6180339887498949
+"""The multiples of this ratio spread the good ranks evenly over time."""
 
 Work = Literal["reads", "writes", "commits", "scans"]
 WORKS: tuple[Work, ...] = get_args(Work)
@@ -188,6 +193,12 @@ def work_of(request: Request) -> Work | None:
     if request.op == _IN_SNAPSHOT and _renews_or_closes(request):
         return None  # or an overload would end the snapshots that are in use, and keep the others
     return OPERATIONS.get(request.op, _UNKNOWN).work
+
+
+def rank_of(request: Request) -> float:
+    """Return a number from 0 to 1, the same on every node. Under a lasting overload, the lowest starts first (O6)."""
+    deadline_ms = (request.clock >> COUNTER_BITS) + (request.deadline_ms or 0)
+    return deadline_ms // RANK_MS * GOLDEN_RATIO % 1
 
 
 def is_short(request: Request) -> bool:

@@ -22,7 +22,7 @@ import uvloop
 
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.loop import run_program
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import Read, Write, route_of
 from shardkv.wire.hello import Identity
 from shardkv_node.engine.files.vfs import OsVfs

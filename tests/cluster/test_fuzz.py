@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from shardkv.errors import LocalProtocolError
 from shardkv.transport.address import Address, parse_address
-from shardkv.transport.frame_connection import VERSION_1_START
+from shardkv.transport.serving.frame_connection import VERSION_1_START
 from shardkv.wire.frames import HEADER_BYTES, SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Op
 from shardkv_router.protocols.recognizer import recognize

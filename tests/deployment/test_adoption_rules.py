@@ -22,8 +22,8 @@ from shardkv.topology.documents import USERS, encode_document
 from shardkv.topology.users import Grant, UserDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.old_access import OldAccess
-from shardkv.transport.server import Server
-from shardkv.transport.server_handshake import ServerHandshake
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_handshake import ServerHandshake
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
 from shardkv_router.old_access_log import OldAccessLog

@@ -39,7 +39,7 @@ from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, is_
 from shardkv.metadata import sqlite_store
 from shardkv.transport.port_states import port_states
 from shardkv.transport.security.certificates import create_authority, issue
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Dial, MetaPut, Op

@@ -15,8 +15,8 @@ from shardkv.metadata.service import open_cluster
 from shardkv.metadata.store import StoreSpec, open_store
 from shardkv.topology.documents import NODES, ClusterDocument, NodeDocument, Replica, ShardDocument, encode_document
 from shardkv.topology.view import Topology
-from shardkv.transport import systemd
-from shardkv.transport.server import Server
+from shardkv.transport.serving import systemd
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity
 from shardkv_node.ownership import Ownership
 from shardkv_node.readiness import why_unready

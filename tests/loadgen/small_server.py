@@ -4,9 +4,8 @@ import asyncio
 import threading
 
 from shardkv.errors import ShardKVError
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import Call, Read, Values, Write, Written
 from shardkv.wire.hello import Identity
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from shardkv.errors import StorageError
 from shardkv.limits import Limits
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.files.vfs import OsVfs

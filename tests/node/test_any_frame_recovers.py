@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Refused, Write, decode_request, encode, refused, route_of
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership

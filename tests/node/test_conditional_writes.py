@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.limits import Limits
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import WANT_EXISTED, Read, Refused, Reply, Request, Values, Write, Written
 from shardkv.wire.hello import Identity
 from shardkv_node.engine.options import Options

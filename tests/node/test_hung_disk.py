@@ -10,7 +10,7 @@ import pytest
 from shardkv.errors import OutcomeUnknown, ShardKVError, StorageError, StorePoisoned
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.channel import Channel
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import Values
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import DeadlineExceeded, Overloaded
 from shardkv.limits import MIB
-from shardkv.transport import memory_budget
+from shardkv.transport.serving.admission import memory_budget
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import Op, Page, ScanRequest, raw

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import DeleteRange, DeleteRangeReply, Op, raw

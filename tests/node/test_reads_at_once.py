@@ -5,8 +5,8 @@ import random
 from msgspec.structs import replace
 
 from shardkv.errors import AuthError
-from shardkv.transport import frame_connection
 from shardkv.transport.security.access import Rights
+from shardkv.transport.serving import frame_connection
 from shardkv.wire.frames import Read
 from tests.node.cold_disk import cold_node
 from tests.node.committer_world import ONE

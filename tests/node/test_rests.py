@@ -5,8 +5,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.stages import Stage
+from shardkv.transport.serving.admission.stages import Stage
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.sizes.service import SizeService
 from shardkv_node.watch.rate_limiter import Pace

@@ -21,7 +21,7 @@ from shardkv.errors import (
     WrongShard,
 )
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.admission import overloaded
+from shardkv.transport.serving.admission.load_limits import overloaded
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, WANT_VERSIONS, Read, Write, Written, route_of
 from shardkv.wire.messages import (
     Count,

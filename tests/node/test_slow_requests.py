@@ -5,7 +5,7 @@ from contextlib import closing
 from time import monotonic
 
 from shardkv.topology.view import Topology
-from shardkv.transport.slow_log import Timing, divide_time
+from shardkv.transport.serving.slow_log import Timing, divide_time
 from shardkv_node.engine.store import Store
 from shardkv_node.slow_requests import explain
 from tests.node.hung_disk import OPTIONS, HungDisk

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.limits import Limits
 from shardkv.transport.channel import Channel
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import Refused, Values
 from shardkv.wire.hello import Identity
 from shardkv_node.engine.options import Options

@@ -4,8 +4,8 @@ import asyncio
 
 from shardkv.errors import WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.stages import Stage
+from shardkv.transport.serving.admission.stages import Stage
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Read
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest

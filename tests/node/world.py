@@ -13,7 +13,7 @@ from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.topology.documents import NodeDocument, ShardDocument, encode_document
 from shardkv.transport.channel import Channel
-from shardkv.transport.memory_budget import MemoryPool
+from shardkv.transport.serving.admission.memory_budget import MemoryPool
 from shardkv.wire.frames import WANT_VERSIONS, Call, RawAnswer, Read, Refused, Request, Values, Write, Written, route_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Kind, MetaPut, Op, raw

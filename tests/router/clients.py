@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.transport.channel import Channel
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import Refused, Rows, Values, Written
 from shardkv.wire.hello import Identity
 from shardkv_router.service import RouterService

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Request, shard_of
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op
 from tests.router.world import Node, RouterWorld

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.errors import Overloaded
 from shardkv.limits import KIB, Limits
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import WANT_TURN
 from shardkv.wire.hello import Identity
 from shardkv_router import bulk_window

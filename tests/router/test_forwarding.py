@@ -22,7 +22,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.topology.documents import DesiredNodeDocument
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Request, Rows, Values, Written
 from tests.router.world import Node, hold, problems_of, read, refuse, refuse_rows, reply_ok, router_world, write
 from tests.worlds.proxy import fault_proxy

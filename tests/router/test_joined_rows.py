@@ -18,7 +18,7 @@ from shardkv.errors import (
     StaleEpoch,
 )
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import WANT_VERSIONS, Request, Rows, Values, Write
 from shardkv.wire.messages import Kind
 from shardkv_router.forwarding import JOINED_BYTES_MAX

@@ -12,10 +12,10 @@ import pytest
 from shardkv.errors import Overloaded
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.servers.config import RouterSection
-from shardkv.transport import memory_budget
-from shardkv.transport.memory_budget import Allotment
-from shardkv.transport.server import Server
-from shardkv.transport.stages import Stage
+from shardkv.transport.serving.admission import memory_budget
+from shardkv.transport.serving.admission.memory_budget import Allotment
+from shardkv.transport.serving.admission.stages import Stage
+from shardkv.transport.serving.server import Server
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Values, Write
 from shardkv.wire.hello import Identity
@@ -303,7 +303,7 @@ async def test_writes_for_a_frozen_node_leave_room_for_others(monkeypatch, is_pa
         forwarder = server.service._forwarder
         forwarder.parked_bytes_max = 4 * MIB
         forwarder.calls.links.peers["node-1"].writable = not is_parked
-        monkeypatch.setattr("shardkv.transport.frame_gate.PAUSE_S", 60)
+        monkeypatch.setattr("shardkv.transport.serving.admission.frame_gate.PAUSE_S", 60)
         for number, key in enumerate([b"a"] * 10 + [b"b"], 1):
             client.send(Write(number, 0, 0, None, None, 0, PUT, [key], [LARGE]))
         while (reply := await client.reply()).id != 11:

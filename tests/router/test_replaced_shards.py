@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.errors import ConditionFailed, InvalidArgument, OutcomeUnknown, ShardKVError, StaleEpoch, WrongShard
 from shardkv.topology.tokens import hash_token
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Request
 from tests.router.range_world import Shards, count, delete, two_nodes
 from tests.router.world import (

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.errors import DeadlineExceeded, RemoteProtocolError, ShardUnavailable, WrongShard
 from shardkv.topology.pages import frontier_after
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Request
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv_router import retry

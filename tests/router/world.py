@@ -19,9 +19,8 @@ from shardkv.topology.documents import (
     encode_document,
 )
 from shardkv.topology.view import KeyspaceView, Topology
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import (
     EPOCH_BITS,
     WANT_VERSIONS,

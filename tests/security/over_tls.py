@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.transport.tls_transport import TlsConnector, TlsTransport
 from shardkv.wire.hello import Identity
 from tests.worlds.secure import Pki

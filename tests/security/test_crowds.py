@@ -14,10 +14,10 @@ import pytest
 from shardkv import Client, Limits
 from shardkv.client.blocking import tls_socket
 from shardkv.client.core import direct
-from shardkv.transport import tls_transport
-from shardkv.transport.server import Server
+from shardkv.transport.serving import tls_listener
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.tls_listener import TlsListener
 from shardkv.transport.tls import Tls
-from shardkv.transport.tls_transport import TlsListener
 from shardkv.wire.hello import Identity
 from tests.worlds.echo_server import Echo
 from tests.worlds.waiting import async_until
@@ -35,8 +35,8 @@ def start_handshake(tls):
 
 
 async def test_the_cluster_and_begun_handshakes_go_first_and_then_the_newest(pki, monkeypatch):
-    monkeypatch.setattr(tls_transport, "monotonic", count(step=0.0006).__next__)  # time for one in each tick
-    monkeypatch.setattr(tls_transport, "TlsTransport", Mock())
+    monkeypatch.setattr(tls_listener, "monotonic", count(step=0.0006).__next__)  # time for one in each tick
+    monkeypatch.setattr(tls_listener, "TlsTransport", Mock())
     listener = TlsListener(server_of(pki), pki.tls())
     client = Tls(str(pki.ca))
     turns = []
@@ -80,7 +80,7 @@ def test_a_crowd_does_not_wait_in_the_queue_of_the_kernel(pki):
 
 async def test_a_peer_that_leaves_while_it_waits_is_forgotten(pki, monkeypatch):
     monkeypatch.setattr(TlsListener, "_work", Mock())
-    monkeypatch.setattr(tls_transport.Arrival, "_on_timeout", Mock())
+    monkeypatch.setattr(tls_listener.Arrival, "_on_timeout", Mock())
     server = server_of(pki)
     _, writer = await asyncio.open_connection("127.0.0.1", await server.listen("127.0.0.1", 0))
     writer.write(start_handshake(Tls(str(pki.ca))).output())

@@ -18,7 +18,7 @@ from shardkv.servers.config import load_config
 from shardkv.topology.users import Credential
 from shardkv.transport import passwords
 from shardkv.transport.channel import Channel
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity, LinkInfo, answer_challenge, authenticate, prove
 from shardkv.wire.messages import NOTHING, Login, Op
 from tests.cases import combinations

@@ -22,7 +22,7 @@ AREAS = {
     "control": ["shardkv/control"],
     "backup": ["shardkv/backup"],
     "layers": [f"shardkv/{name}" for name in LAYERS],
-    "rights": ["shardkv/transport/security", "shardkv/transport/guard.py"],
+    "rights": ["shardkv/transport/security", "shardkv/transport/serving/guard.py"],
 }
 LEFT_OUT = ["*/__main__.py", "*/engine/tools/*", "*/engine/embedded/*", "*/blocking/*", "*/blocking.py"]
 LEFT_OUT += ["*/compaction/worker*", "*/redis/scripts/*", "*/location/s3*.py"]

@@ -13,8 +13,8 @@ import pytest
 from shardkv import StorageError
 from shardkv.base.system import birth_of, raise_open_files_limit, wait_ready
 from shardkv.servers.startup import exit_code_of
-from shardkv.transport import socket_file
 from shardkv.transport.address import check_not_itself, connected_socket, listening_socket
+from shardkv.transport.serving import socket_file
 from shardkv_node.engine.files.vfs import reported
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.waiting import until

@@ -6,9 +6,8 @@ from collections.abc import AsyncIterator
 
 from shardkv.limits import Limits
 from shardkv.transport.channel import Channel
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server, handle_each, unknown_operation
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server, handle_each, unknown_operation
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import (
     Call,
     FrameDecoder,

@@ -12,9 +12,8 @@ from typing import Any
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
 from shardkv.transport.loop import Tasks
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Handler, reply_with
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Handler, reply_with
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire import backup as wire
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op

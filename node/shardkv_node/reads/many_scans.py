@@ -16,7 +16,7 @@ from shardkv.topology.bounds import documents_of
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.transactions.footprint import span_of
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Page
 from shardkv.wire.scan_many import ManyPages, ScanMany

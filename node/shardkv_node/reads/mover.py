@@ -10,7 +10,7 @@ from functools import partial
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import MIB, Limits
 from shardkv.topology.view import Topology
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import LARGE_BYTES, Write, Written, encode, shard_of
 from shardkv.wire.moves import Moved, RowMove, move_of

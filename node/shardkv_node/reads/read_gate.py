@@ -18,8 +18,8 @@ from shardkv.base.hybrid_clock import latest_sent_ms
 from shardkv.errors import ShardFenced
 from shardkv.limits import MIB, Limits
 from shardkv.transport.loop import tick_of
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.stages import Stage
+from shardkv.transport.serving.admission.stages import Stage
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import LARGE_BYTES, Answer, Request, Values, Written
 from shardkv_node.writes.committer import Committer
 

@@ -20,8 +20,8 @@ from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.documents import Repartition, ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff, Tasks, until_all
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Handler, reply_with
+from shardkv.transport.serving.server import Handler, reply_with
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call, Message
 from shardkv.wire.messages import Op
 from shardkv.wire.partitions import Divide

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from shardkv.control.status.comparison import Compare, Comparison, ReplicaDigest, compared
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.transport.loop import Tasks
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Handler, reply_with
+from shardkv.transport.serving.server import Handler, reply_with
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call, Message
 from shardkv.wire.messages import Name, Op
 from shardkv_node.disk_reads import DiskReads

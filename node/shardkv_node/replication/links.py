@@ -21,7 +21,7 @@ from shardkv.errors import InvalidArgument, ShardKVError, UnknownOperation
 from shardkv.limits import MIB, Limits
 from shardkv.topology.documents import NodeDocument
 from shardkv.transport.channel import Channel
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Message, Refused, Reply, encode, payload_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, raw

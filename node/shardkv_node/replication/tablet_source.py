@@ -20,9 +20,8 @@ import msgspec
 
 from shardkv.errors import ShardUnavailable
 from shardkv.transport.loop import Tasks
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Handler, reply_with
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Handler, reply_with
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import Call, Message, encode
 from shardkv.wire.messages import PIECE_BYTES_MAX, Name, Natural, Op
 from shardkv_node.engine.files.vfs import Vfs

@@ -41,8 +41,8 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.history import ends_eviction, history_of, rebuilds
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks, until_first
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import reply_with
+from shardkv.transport.serving.server import reply_with
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call
 from shardkv_node.replication.links import peer_name
 from shardkv_node.replication.replication import Replication

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from shardkv.control.balance.load_split import PASSING, LoadSplit, SampledCall, find_load_split
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import hash_token
-from shardkv.transport.meter import Meter
+from shardkv.transport.serving.meter import Meter
 from shardkv.wire.frames import Answer, Call, Read, Request, Values, Write, Written, shard_of
 from shardkv.wire.messages import Count, CountReply, Kind, Op, Page, ScanRequest
 from shardkv.wire.operations import routes_of

@@ -24,9 +24,9 @@ from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.loop import Tasks
-from shardkv.transport.meter import Meter
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import reply_with
+from shardkv.transport.serving.meter import Meter
+from shardkv.transport.serving.server import reply_with
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.live_rows import LiveRows

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from shardkv.base.units import size_text
 from shardkv.errors import KeyspaceFull, Overloaded, ShardFenced, ShardKVError, StorageError
 from shardkv.topology.documents import SizeLimit
-from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import Alarm
+from shardkv.transport.serving.admission.load_limits import overloaded
 from shardkv.wire.transactions import Growth
 from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
 from shardkv_node.engine.writes.write_request import WriteRequest

@@ -14,7 +14,7 @@ from itertools import repeat
 from shardkv.errors import mark_final
 from shardkv.topology.documents import KeyspaceDocument
 from shardkv.topology.view import Topology
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call
 from shardkv.wire.sizes import ExchangedSizes, ExchangeSizes
 from shardkv.wire.transactions import Growth

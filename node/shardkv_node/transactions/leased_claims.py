@@ -12,7 +12,7 @@ from math import inf
 
 from shardkv.errors import InvalidArgument, StaleEpoch
 from shardkv.topology.parts import by_shard
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import route_of
 from shardkv.wire.transactions import (
     CLIENT_BYTES,

@@ -13,8 +13,8 @@ from functools import partial
 from math import inf
 
 from shardkv.errors import CursorExpired, InvalidArgument, ShardKVError
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import internal_error
+from shardkv.transport.serving.server import internal_error
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import ShardProblem
 from shardkv.wire.spans import Span, contains

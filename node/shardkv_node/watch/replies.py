@@ -11,7 +11,7 @@ from functools import partial
 
 from shardkv.errors import ShardFenced, ShardKVError, UnavailableError
 from shardkv.transport.loop import tick_of
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import LARGE_BYTES
 from shardkv.wire.watch import PAGE_BYTES_MAX, WatchAnswer
 from shardkv_node.engine.store import Store

@@ -7,10 +7,9 @@ from typing import Any
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.loop import Tasks
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import reply_with
-from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.waiting_calls import WaitingCalls
+from shardkv.transport.serving.admission.waiting_calls import WaitingCalls
+from shardkv.transport.serving.server import reply_with
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.history import ConfirmHistory, EndHistory, LimitHistory, ListedHistory, ListHistory
 from shardkv.wire.messages import Op

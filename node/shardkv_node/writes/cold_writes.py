@@ -10,7 +10,7 @@ Invariant: a frame that waits has had no effect. It is handled again from the st
 from collections.abc import Callable, Iterator
 from itertools import repeat
 
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.checks import CHECK, DELETE, EXPIRE, POP, PUT
 from shardkv.wire.frames import WANT_EXISTED, Write
 from shardkv_node.disk_reads import DiskReads, Lookup

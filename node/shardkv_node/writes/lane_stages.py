@@ -10,7 +10,7 @@ from functools import partial
 from time import monotonic
 
 from shardkv.transport.loop import USUAL_LAG_S, tick_of
-from shardkv.transport.stages import ROW_BYTES, TimedStage
+from shardkv.transport.serving.admission.stages import ROW_BYTES, TimedStage
 from shardkv_node.engine.write_admission import SLOWED
 from shardkv_node.writes.lanes import Lane, Lanes
 from shardkv_node.writes.queued_write import QueuedWrite

@@ -20,10 +20,10 @@ from time import monotonic
 
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError, TryAgain
 from shardkv.limits import Limits
-from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import Alarm
-from shardkv.transport.stages import ROW_BYTES
-from shardkv.transport.turns import Turns
+from shardkv.transport.serving.admission.load_limits import overloaded
+from shardkv.transport.serving.admission.stages import ROW_BYTES
+from shardkv.transport.serving.admission.turns import Turns
 from shardkv_node.writes.queued_write import QueuedWrite
 
 WRITE_BYTES = 512

@@ -16,10 +16,9 @@ import msgspec
 
 from shardkv.base.spill import SpillFile
 from shardkv.errors import Overloaded, StorageError
-from shardkv.transport.admission import overloaded
-from shardkv.transport.memory_budget import Allotment
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.admission.load_limits import overloaded
+from shardkv.transport.serving.admission.memory_budget import Allotment
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import Write, encode
 from shardkv.wire.transactions import is_commit

@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity

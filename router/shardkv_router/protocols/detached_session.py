@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from typing import cast
 
-from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.messages import Context
 from shardkv_router.client_liveness import ClientLiveness
 from shardkv_router.protocols.backend import ProtocolBackend

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from functools import partial
 
 from shardkv.transport.security.access import Rights
-from shardkv.transport.server import Server
-from shardkv.transport.server_handshake import ServerHandshake
+from shardkv.transport.serving.server_handshake import ServerHandshake
+from shardkv.transport.serving.server_view import ServerView
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login
 from shardkv.wire.spans import Span
 from shardkv_router.protocols.steps import Steps, wait_for
@@ -14,7 +14,7 @@ from shardkv_router.protocols.steps import Steps, wait_for
 class PeerLogin:
     """Logs a peer in. The guard itself checks the frames of its commands."""
 
-    def __init__(self, server: Server, peer: ServerHandshake) -> None:
+    def __init__(self, server: ServerView, peer: ServerHandshake) -> None:
         self.server = server
         self.guard = server.guard
         self.peer = peer

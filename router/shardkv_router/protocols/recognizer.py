@@ -16,10 +16,10 @@ from typing import Literal
 
 from shardkv.errors import RemoteProtocolError, ShardKVError, VersionMismatch
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.transport.frame_connection import FrameConnection
-from shardkv.transport.probe import http_response, is_probe
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.frame_connection import FrameConnection
+from shardkv.transport.serving.probe import http_response, is_probe
+from shardkv.transport.serving.server_connection import ServerConnection
+from shardkv.transport.serving.server_view import ServerView
 from shardkv.wire.hello import tls_required
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.json_lines import JsonSession
@@ -66,7 +66,7 @@ def recognize(start: bytes | bytearray) -> Kind | None:
 class Recognizer(FrameConnection):
     """A connection until its protocol is known. If it times out before, it is told so in the wire protocol."""
 
-    def __init__(self, backend: ProtocolBackend, redis: RedisServer, server: Server) -> None:
+    def __init__(self, backend: ProtocolBackend, redis: RedisServer, server: ServerView) -> None:
         super().__init__(server)
         self._backend = backend
         self._redis = redis

@@ -9,6 +9,6 @@
 
 Invariants: no route changes the cluster. The names and labels of metrics are public; the JSON of the page is not.
 
-A new metric is counted in shardkv/transport/meter.py or by its process, written by exposition.py, and described in
-metric_help.py. The tests are in tests/shardkv/servers/web/; those of the page need `chromium`.
+A new metric is counted in shardkv/transport/serving/meter.py or by its process, written by exposition.py, and
+described in metric_help.py. The tests are in tests/shardkv/servers/web/; those of the page need `chromium`.
 """

@@ -13,7 +13,7 @@ from shardkv.servers.web.collector import ClusterSample, ProcessState
 from shardkv.servers.web.health import health_of, shard_states, slow_nodes_of
 from shardkv.servers.web.queue_figures import STALE_AFTER_S, QueueSample, printable_name
 from shardkv.topology.documents import TopologyBound
-from shardkv.transport.meter import CONFLICTS
+from shardkv.transport.serving.meter import CONFLICTS
 
 DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes", "disk_snapshot_bytes")
 SLOW_REQUESTS_SHOWN = 50

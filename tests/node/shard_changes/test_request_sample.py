@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.control.balance.load_split import ONE_KEY, PASSING, LoadSplit
 from shardkv.topology.documents import ShardDocument
-from shardkv.transport.meter import Meter
+from shardkv.transport.serving.meter import Meter
 from shardkv.wire.appends import stamped, stand_in
 from shardkv.wire.frames import Answer, Call
 from shardkv.wire.messages import Op, Page, ScanRequest, raw

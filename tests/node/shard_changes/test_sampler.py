@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, MagicMock
 
-from shardkv.transport.meter import Meter
+from shardkv.transport.serving.meter import Meter
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.live_rows import LiveRows
 from shardkv_node.shard_changes import sampler

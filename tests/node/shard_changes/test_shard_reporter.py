@@ -5,7 +5,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from shardkv.topology.documents import ControllerSettings, ShardDocument
-from shardkv.transport.meter import Meter
+from shardkv.transport.serving.meter import Meter
 from shardkv_node.engine.tablets.live_rows import LiveSize
 from shardkv_node.engine.tablets.size import TabletSize
 from shardkv_node.shard_changes import shard_reporter

@@ -12,7 +12,7 @@ import pytest
 from shardkv.errors import AuthError, KeyspaceFull, OutcomeUnknown, RemoteProtocolError, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.topology.view import Topology
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.frames import Values, Written, problem
 from shardkv.wire.hello import Identity
 from shardkv_router.protocols.recognizer import Recognizer

@@ -13,7 +13,7 @@ import redis as redis_py
 
 from shardkv.errors import ShardUnavailable
 from shardkv.limits import Limits
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity
 from shardkv_router import cached_value
 from shardkv_router.protocols.recognizer import Recognizer

@@ -5,7 +5,7 @@ import time
 
 from shardkv import Admin
 from shardkv.client.blocking import connection
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity
 from tests.worlds.echo_server import Echo
 

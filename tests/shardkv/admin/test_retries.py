@@ -43,7 +43,7 @@ def test_a_last_attempt_without_time_to_connect_does_not_blame_the_router(monkey
 
 
 def test_a_query_without_an_answer_has_no_unknown_outcome(monkeypatch) -> None:
-    monkeypatch.setattr("shardkv.transport.server.SWEEP_INTERVAL_S", 3600)  # or the router may time out first
+    monkeypatch.setattr("shardkv.transport.serving.server.SWEEP_INTERVAL_S", 3600)  # or the router may time out first
     with SlowCluster() as router, Admin(router.address, timeout=30) as admin:
         admin.jobs()
         router.delay_s = lambda asked: 5.0

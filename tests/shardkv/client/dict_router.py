@@ -11,9 +11,8 @@ from typing import Any
 
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, UnknownKeyspace
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server, unknown_operation
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server, unknown_operation
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.checks import check_keys, check_values
 from shardkv.wire.frames import (
     WANT_VERSIONS,

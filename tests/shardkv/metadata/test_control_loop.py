@@ -25,9 +25,8 @@ from shardkv.topology.documents import (
     encode_document,
 )
 from shardkv.topology.view import Topology
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server, handle_each
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server import Server, handle_each
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import ADMIN_BYTES_MAX, MetaCompare, MetaPut, MetaTxn, Op, ReportRequest, decode_any, raw

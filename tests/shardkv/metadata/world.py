@@ -13,7 +13,7 @@ from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv.metadata.store import MetaStore
 from shardkv.topology.documents import CLUSTER_KEY, ClusterDocument, NodeDocument, encode_document
 from shardkv.topology.view import Topology
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut
 

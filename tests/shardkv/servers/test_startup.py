@@ -14,7 +14,7 @@ from shardkv import Client
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.servers import startup
 from shardkv.servers.startup import advertised, listen_on_port
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from tests.worlds.cluster import shardkv
 from tests.worlds.ports import free_port
 

@@ -10,10 +10,10 @@ import pytest
 from shardkv.errors import BatchTooLarge, DeadlineExceeded, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.limits import Limits
 from shardkv.transport import channel as peer_module
-from shardkv.transport import server as server_module
 from shardkv.transport.channel import Channel
-from shardkv.transport.open_request import OpenRequest
-from shardkv.transport.server import Server
+from shardkv.transport.serving import server as server_module
+from shardkv.transport.serving.server import Server
+from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Answer, FrameDecoder, RawAnswer, Read, Reply, Values, encode, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op

@@ -4,7 +4,7 @@ from shardkv.transactions import buffered_write
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries
-from shardkv.transport.guard import Guard
+from shardkv.transport.serving.guard import Guard
 from shardkv_node.engine.writes import dedupe
 from shardkv_node.shard_changes import key_groups
 from shardkv_node.transactions import appends, home

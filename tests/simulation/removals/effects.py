@@ -5,8 +5,8 @@ from shardkv.backup.restoring import diff_restore
 from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
 from shardkv.control.commands import sizes
 from shardkv.transactions import buffered_write
-from shardkv.transport.guard import Guard
 from shardkv.transport.security import access
+from shardkv.transport.serving.guard import Guard
 from shardkv.wire import access_scope, checks
 from shardkv_node.sizes import admission
 from shardkv_node.sizes.service import SizeService

@@ -5,7 +5,7 @@ from shardkv.client.blocking.dialer import _Search
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.jobs import healing
 from shardkv.metadata.admin_handlers import AdminHandlers
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv_node.engine.catalog import Catalog
 from shardkv_node.engine.write_admission import WriteAdmission
 from shardkv_node.replication.core import shipping

@@ -8,11 +8,11 @@ from shardkv.client.aio.task_age import task_age
 from shardkv.client.aio.window import Window
 from shardkv.client.aio.windows import Windows, measure
 from shardkv.transactions.retries import Retries
-from shardkv.transport.frame_connection import FrameConnection
-from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.restraint import Restraint
-from shardkv.transport.waiting_line import WaitingLine
-from shardkv.transport.waiting_room import WaitingRoom
+from shardkv.transport.serving.admission.open_requests import OpenRequests
+from shardkv.transport.serving.admission.waiting_line import WaitingLine
+from shardkv.transport.serving.admission.waiting_room import WaitingRoom
+from shardkv.transport.serving.frame_connection import FrameConnection
 from shardkv_node.reads.read_gate import ReadGate
 from shardkv_node.transactions.home import Home
 from shardkv_node.writes.lane_stages import LaneStages

@@ -1,6 +1,6 @@
 """The parts of O13, O14 and O16 that a router keeps for an asyncio client, removed by edits of the real code."""
 
-from shardkv.transport.open_requests import OpenRequests
+from shardkv.transport.serving.admission.open_requests import OpenRequests
 from shardkv_router.client_request import ClientRequest
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeCalls

@@ -1,7 +1,7 @@
 """Temporary files that are not used, or return other data than they got, by edits of the real code."""
 
 from shardkv.base.spill import SpillFile
-from shardkv.transport.connection_memory import ConnectionMemory
+from shardkv.transport.serving.admission.connection_memory import ConnectionMemory
 from shardkv_node.replication.log.storage import Storage
 
 _CHANGED = "Values have changed"

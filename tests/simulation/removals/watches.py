@@ -10,7 +10,7 @@ from shardkv.client.core.watch import WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import WatchState
 from shardkv.control.balance import balancer
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
 from shardkv_node.transactions.shards import Shards

@@ -3,7 +3,8 @@
 import asyncio
 
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
-from shardkv.transport import frame_connection, open_requests
+from shardkv.transport.serving import frame_connection
+from shardkv.transport.serving.admission import open_requests
 from shardkv_node.writes import write_queue
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.story import Story

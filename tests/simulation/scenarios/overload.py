@@ -5,7 +5,7 @@ from collections import Counter
 
 from shardkv import AsyncClient, Overloaded, ShardKVError
 from shardkv.client.aio.window import Window
-from shardkv.transport import waiting_room
+from shardkv.transport.serving.admission import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService
 from shardkv_node.writes import lane_stages, write_queue

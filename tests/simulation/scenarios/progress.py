@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from shardkv import AsyncClient, OutcomeUnknown, Overloaded, ShardKVError
-from shardkv.transport import server_connection, waiting_room
+from shardkv.transport.serving import server_connection
+from shardkv.transport.serving.admission import waiting_room
 from shardkv.wire.frames import Call
 from shardkv_node.engine.group_writer import GroupWriter
 from shardkv_node.engine.readable_store import ReadableStore

@@ -9,7 +9,7 @@ from shardkv import AsyncClient, Client, WriteBatch, errors
 from shardkv.limits import Limits
 from shardkv.servers.config import NodeSection
 from shardkv.topology.view import Topology
-from shardkv.transport import open_requests
+from shardkv.transport.serving.admission import open_requests
 from shardkv.wire.messages import SKIP_ROWS
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary

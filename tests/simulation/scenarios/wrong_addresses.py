@@ -1,7 +1,7 @@
 """One address of a client leads to another cluster."""
 
 from shardkv import AsyncClient, Client, errors
-from shardkv.transport.server import Server
+from shardkv.transport.serving.server import Server
 from shardkv.wire.hello import Identity
 from tests.simulation.stage import Stage
 from tests.simulation.story import expect

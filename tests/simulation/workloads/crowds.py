@@ -6,7 +6,7 @@ from itertools import count, pairwise
 from statistics import median
 
 from shardkv import errors
-from shardkv.transport import open_requests
+from shardkv.transport.serving.admission import open_requests
 from tests.simulation.checks.history import Action
 from tests.simulation.workloads.ledger import since
 from tests.simulation.workloads.programs import Program

@@ -63,7 +63,7 @@ def _replace_threads_and_sockets():
     from shardkv.base import disk_room, system
     from shardkv.client.blocking import connection
     from shardkv.metadata import service
-    from shardkv.transport import meter
+    from shardkv.transport.serving import meter
     from tests.simulation.world import store
 
     loop = scheduler.Loop

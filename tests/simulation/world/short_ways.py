@@ -1,7 +1,7 @@
 """Turns off the shorter ways beside the general one. Everything must hold with and without each."""
 
 from shardkv.client.blocking import lone_calls
-from shardkv.transport import frame_connection
+from shardkv.transport.serving import frame_connection
 from shardkv_router.protocols.redis import convoys, crowds
 
 

@@ -67,8 +67,8 @@ CONSTANTS = {
     **{f"shardkv.tables.{form}.client": {"FIRST_BATCH_ROWS": 2} for form in FORMS},
     **{f"shardkv.tables.{form}.steps": {"STEP_KEYS": 12} for form in FORMS},
     **{f"shardkv.tables.{form}.writes": {"COLUMN_RECORDS_MIN": 2} for form in FORMS},
-    "shardkv.transport.waiting_room": {"IDLE_ROWS": 16, "ALLOWANCE_MAX": 32},
-    "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
+    "shardkv.transport.serving.admission.waiting_room": {"IDLE_ROWS": 16, "ALLOWANCE_MAX": 32},
+    "shardkv.transport.serving.admission.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""
 COMPANIONS = {

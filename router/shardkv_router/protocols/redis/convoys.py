@@ -37,7 +37,7 @@ from shardkv.errors import (
     TryAgain,
     UnavailableError,
 )
-from shardkv.transport.server import internal_error
+from shardkv.transport.serving.server import internal_error
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
 from shardkv_router.client_liveness import SharedLiveness, was_abandoned
 from shardkv_router.protocols.detached_session import DetachedSession

@@ -14,13 +14,12 @@ from typing import Any, cast
 
 from shardkv.errors import AuthError, KeyspaceFull, ReadOnly, RequestError, ShardKVError, is_behind
 from shardkv.limits import Limits, for_redis_transactions
-from shardkv.transport.admission import ConnectionLoad
-from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.security.access import Rights
-from shardkv.transport.server import Server
-from shardkv.transport.server_connection import ServerConnection
-from shardkv.transport.server_handshake import ServerHandshake
-from shardkv.transport.usage import Usage
+from shardkv.transport.serving.admission.load_limits import ConnectionLoad
+from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
+from shardkv.transport.serving.server_handshake import ServerHandshake
+from shardkv.transport.serving.server_view import ServerView
+from shardkv.transport.serving.usage import Usage
 from shardkv.wire.checks import PUT
 from shardkv.wire.clients import ClientLabel, OpenCall
 from shardkv.wire.frames import Read, Refused, Request, Values, Write, Written
@@ -49,7 +48,7 @@ class Crowd(ServerConnection, LivenessSource):
 
     peer_retries = False
 
-    def __init__(self, server: Server, redis: RedisServer, rights: Rights, number: int, protocol: int) -> None:
+    def __init__(self, server: ServerView, redis: RedisServer, rights: Rights, number: int, protocol: int) -> None:
         super().__init__(server)
         self.rights = rights
         self.handshake = cast(ServerHandshake, SimpleNamespace(rights=rights, usage=Usage(0.0)))
@@ -166,7 +165,7 @@ class RedisConnection(TextConnection):
 
     _session: RedisSession
 
-    def __init__(self, server: Server, redis: RedisServer, session: RedisSession) -> None:
+    def __init__(self, server: ServerView, redis: RedisServer, session: RedisSession) -> None:
         super().__init__(server, redis.backend, session)
         self._redis = redis
         self._crowd: Crowd | None = None

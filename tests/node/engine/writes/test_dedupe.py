@@ -19,7 +19,7 @@ from shardkv.errors import (
     ShardUnavailable,
     StorageError,
 )
-from shardkv.transport.server_connection import DEADLINE_MS_MAX
+from shardkv.transport.serving.server_connection import DEADLINE_MS_MAX
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, pack_u64

@@ -24,7 +24,7 @@ from shardkv.servers.web.exposition import exposition
 from shardkv.servers.web.health import health_of, shard_states
 from shardkv.servers.web.overview import overview
 from shardkv.topology.documents import FollowedDocument
-from shardkv.transport.meter import Meter
+from shardkv.transport.serving.meter import Meter
 from tests.worlds.web import total
 
 

@@ -1,0 +1,318 @@
+"""`MemoryBudget`: the memory of a server for large requests and replies. Each gets an `Allotment` before it is kept.
+
+Requests and replies have a `MemoryPool` each, so writes that wait for a flush delay no read. The rest of the budget is
+for small calls and the cluster's own traffic, which never wait here, and for copies. `Admission` limits that part.
+
+A pool gives room of any size while it is below its limit, so the largest call can always proceed. Other calls wait in
+turns, and hold nothing meanwhile. When its turn comes, a call is *invited* to ask again.
+
+Memory that does not move must not block a pool. While calls wait, the data of slow peers is moved to a file. Of what
+remains, the oldest allotments are *set aside*, and no longer count. Beyond that, peers that have all but stopped are
+disconnected while they keep others waiting. An *ample* pool only sets aside: `Admission` limits it first.
+
+Invariant: a pool gives no room beyond its limit plus one call. Unless ample, it sets aside at most its limit, or one
+call.
+"""
+
+import asyncio
+from collections.abc import Callable, Hashable
+from math import inf
+from typing import Protocol
+
+from shardkv.base.spill import SpillSpace
+from shardkv.transport.serving.admission.turns import Turns
+
+UNLIMITED_BYTES = 1 << 60
+POOL_DIVISOR = 4
+"""The limit of each pool is this fraction (1/4) of the budget."""
+INVITED_S = 0.5
+"""How long room is kept for an invited call. If it asks later, it still goes before those that wait."""
+POLL_S = 0.01
+"""Interval at which unread replies are measured while calls wait. No event reports that a peer has read them."""
+POLLS_PER_REVIEW = 50
+"""It counts polls instead of time, since a pause of this process is not the fault of a peer."""
+POLLS_PER_SPILL = 5
+SPILL_DIVISOR = 40
+"""The same pace as SLOW_DIVISOR. It is judged much sooner, since a spill does not harm a peer."""
+SLOW_DIVISOR = 4
+"""An allotment is slow if less than this fraction of it moved between two reviews: it would take over 2 s."""
+STEADY_BYTES = 16 * 1024
+"""A peer that moves this much for each review is never disconnected."""
+SAVED_REVIEWS_MAX = 10
+"""What it moves beyond that counts for this many later reviews, since TCP advances in bursts."""
+
+
+class AllotmentOwner(Protocol):
+    """The connection that an allotment belongs to."""
+
+    def measure_unread(self) -> None:
+        """Resize the allotment of its unread replies."""
+
+    def moved_bytes(self, allotment: Allotment) -> int | None:
+        """Return a number that grows as its peer sends or reads this memory. None: it does not depend on the peer."""
+
+    def spill(self, allotment: Allotment, space: SpillSpace) -> None:
+        """Move the data that its peer is sending or reading to a file, if possible, and release the allotment."""
+
+    def evict(self, slow_reviews: float) -> bool:
+        """Disconnect its peer, if it has been slow for too long. Returns whether it did."""
+
+
+class Allotment:
+    """The memory of one request or reply, or its place among those that wait."""
+
+    __slots__ = (
+        "has_turn",
+        "is_aside",
+        "kept_until",
+        "moved_bytes",
+        "on_turn",
+        "owner",
+        "pool",
+        "size",
+        "slow_reviews",
+        "timer",
+    )
+
+    def __init__(self, pool: MemoryPool, owner: AllotmentOwner) -> None:
+        self.pool = pool
+        self.owner = owner
+        self.kept_until: float | None = None
+        """If set, it outlasts the connection of its owner up to this time."""
+        self.size = 0
+        self.has_turn = False
+        """Whether it goes before those that wait: it was invited, or has got room already."""
+        self.on_turn: list[Callable[[], None]] = []
+        """Not empty while it waits."""
+        self.timer: asyncio.TimerHandle | None = None
+        """Its owner may set this. It is cancelled when the wait ends."""
+        self.is_aside = False
+        self.moved_bytes: int | None = None
+        """As of the last review."""
+        self.slow_reviews = 0.0
+        """By how many reviews its peer lags behind one that moves STEADY_BYTES."""
+
+    def take(self, size: int) -> bool:
+        """Grow to at least `size`, if there is room. Returns whether it has that size now."""
+        if size > self.size:
+            if not self.pool.has_room_for(self):
+                return False
+            self.pool.resize(self, size)
+        self.has_turn = True
+        for on_turn in self.pool.end_wait(self):
+            self.pool.loop.call_soon(on_turn)
+        return True
+
+    def release(self) -> None:
+        """Give up its memory, its invitation and its wait."""
+        self.pool.resize(self, 0)
+        self.pool.end_wait(self)
+
+
+class MemoryPool:
+    """One part of a budget."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.limit = UNLIMITED_BYTES
+        self.used_bytes = 0
+        self.is_short = False
+        """Whether a new call may find no room."""
+        self.waits = 0
+        """Number of waits so far that more memory would have shortened."""
+        self.is_capped = False
+        """Whether an option sets its limit, and not the size of the memory."""
+        self.is_ample = False
+        """Whether the process has the memory for all that its limits admit."""
+        self.spill_space: SpillSpace | None = None
+        self.waiting: dict[Allotment, int] = {}
+        """Each with the size that it needs."""
+        self.unread: dict[AllotmentOwner, None] = {}
+        """The owners whose allotments shrink without an event."""
+        self._holders: dict[Allotment, None] = {}
+        self._aside_bytes = 0
+        self._turns = Turns[Allotment]()
+        self._invited: dict[Allotment, tuple[int, float]] = {}
+        """Each with its size, and the time until which that is kept."""
+        self._invited_bytes = 0
+        self._polls = 0
+        self._moved_bytes: dict[Allotment, int | None] = {}
+        """As of the last `spill_slow`."""
+        self._measured_at = -inf
+        self._is_polling = self._is_inviting = False
+
+    def has_room_for(self, allotment: Allotment) -> bool:
+        if self.is_short and self.loop.time() > self._measured_at:
+            self._measure()
+        if not allotment.has_turn:
+            return not self.is_short
+        own_bytes = 0 if allotment.is_aside else allotment.size
+        return self.used_bytes - self._aside_bytes - own_bytes < self.limit
+
+    def resize(self, allotment: Allotment, size: int) -> None:
+        """Set the size of an allotment, whether or not there is room: for memory that is in use already."""
+        if allotment.is_aside:
+            allotment.is_aside = 0 < size <= allotment.size
+            self._aside_bytes += (size if allotment.is_aside else 0) - allotment.size
+        self.used_bytes += size - allotment.size
+        allotment.size = size
+        if size:
+            self._holders[allotment] = None
+        else:
+            self._holders.pop(allotment, None)
+            self._moved_bytes.pop(allotment, None)
+            allotment.moved_bytes, allotment.slow_reviews = None, 0
+        self._update()
+
+    def wait(self, allotment: Allotment, size: int, caller: Hashable, on_turn: Callable[[], None]) -> None:
+        """Release an allotment that found no room, and call `on_turn` when it should ask again."""
+        if not allotment.on_turn:
+            if allotment.has_turn:
+                self._turns.add(allotment, 1, allotment)
+            else:
+                self._turns.add(caller, size, allotment)
+            allotment.release()
+            self.waiting[allotment] = size
+            self.waits += not self.is_capped
+        allotment.on_turn.append(on_turn)
+        self._update()
+
+    def end_wait(self, allotment: Allotment) -> list[Callable[[], None]]:
+        """End the wait or the invitation of an allotment, and return the callbacks that have not run."""
+        callbacks, allotment.on_turn = allotment.on_turn, []
+        if allotment.timer is not None:
+            allotment.timer.cancel()
+            allotment.timer = None
+        if callbacks or allotment in self._invited:
+            self.waiting.pop(allotment, None)
+            self._invited_bytes -= self._invited.pop(allotment, (0, 0.0))[0]
+            self._update()
+        return callbacks
+
+    @property
+    def _is_full(self) -> bool:
+        return self.used_bytes - self._aside_bytes + self._invited_bytes >= self.limit
+
+    def _update(self) -> None:
+        self.is_short = bool(self.waiting) or self._is_full
+        if self.waiting and not self._is_inviting and not self._is_full:
+            self._is_inviting = True
+            self.loop.call_soon(self._invite)
+        if not self._is_polling and (self.is_short or self._invited):
+            self._is_polling = True
+            self.loop.call_later(POLL_S, self._poll)
+
+    def _invite(self) -> None:
+        self._is_inviting = False
+        while self.waiting and not self._is_full:
+            allotment = self._turns.pop()
+            if (size := self.waiting.get(allotment)) is None:
+                continue
+            callbacks = self.end_wait(allotment)
+            allotment.has_turn = True
+            self._invited[allotment] = size, self.loop.time() + INVITED_S
+            self._invited_bytes += size
+            self._update()
+            for on_turn in callbacks:
+                on_turn()
+
+    def _measure(self) -> None:
+        self._measured_at = self.loop.time()
+        for owner in [*self.unread]:
+            owner.measure_unread()
+
+    def _poll(self) -> None:
+        self._is_polling = False
+        self._measure()
+        for allotment, (_, kept_until) in [*self._invited.items()]:
+            if kept_until <= self._measured_at:
+                self.end_wait(allotment)
+        if not self.waiting:
+            self._turns = Turns()  # without those whose wait has ended early
+        self._polls += 1
+        if not self._polls % POLLS_PER_SPILL:
+            self.spill_slow()
+        if not self._polls % POLLS_PER_REVIEW:
+            self.review()
+        self._update()
+
+    def spill_slow(self) -> None:
+        """Move the data of slow peers out of memory, if calls wait."""
+        if self.spill_space is None:
+            return
+        earlier = self._moved_bytes
+        self._moved_bytes = {each: each.owner.moved_bytes(each) for each in self._holders}
+        for allotment, now in [*self._moved_bytes.items()] if self.waiting else ():
+            before = earlier.get(allotment)
+            if before is not None and now is not None and abs(now - before) * SPILL_DIVISOR < allotment.size:
+                allotment.owner.spill(allotment, self.spill_space)
+
+    def review(self) -> None:
+        """Set slow allotments aside. If the rest of them fills half of the pool while others wait, evict some."""
+        blocking = []
+        for allotment in self._holders:
+            before, now = allotment.moved_bytes, allotment.owner.moved_bytes(allotment)
+            allotment.moved_bytes = now or 0
+            if before is None:
+                continue
+            moved = abs((now or 0) - before)
+            if now is not None:
+                allotment.slow_reviews = max(allotment.slow_reviews + 1 - moved / STEADY_BYTES, -SAVED_REVIEWS_MAX)
+            if moved * SLOW_DIVISOR < allotment.size and not self._set_aside(allotment) and now is not None:
+                blocking.append(allotment)
+        blocking_bytes = sum(each.size for each in blocking)
+        for allotment in reversed(blocking):
+            size, owner = allotment.size, allotment.owner
+            is_harmful = 2 * blocking_bytes > self.limit and any(each.owner is not owner for each in self.waiting)
+            if is_harmful and not self.is_ample and owner.evict(allotment.slow_reviews):
+                blocking_bytes -= size
+        self._update()
+
+    def may_stall(self, allotment: Allotment) -> bool:
+        """Set an allotment aside that will not move for a while. False: it does not fit, and would be in the way."""
+        if not allotment.size or self._set_aside(allotment, is_forced=self.is_ample):
+            self._update()
+            return True
+        return 2 * (self.used_bytes - self._aside_bytes) <= self.limit
+
+    def fits_aside(self, size: int) -> bool:
+        return not self._aside_bytes or self._aside_bytes + size <= self.limit
+
+    def _set_aside(self, allotment: Allotment, *, is_forced: bool = False) -> bool:
+        if not allotment.is_aside and (is_forced or self.fits_aside(allotment.size)):
+            allotment.is_aside = True
+            self._aside_bytes += allotment.size
+        return allotment.is_aside
+
+
+class MemoryBudget:
+    """That of one server. It is unlimited until `resize`."""
+
+    def __init__(self) -> None:
+        self.bytes_max = UNLIMITED_BYTES
+        self.requests = MemoryPool()
+        self.replies = MemoryPool()
+        self.expected_frames: dict[Hashable, Allotment] = {}
+        """The invitations for skipped frames, by what a frame keeps when it is sent again. See `FrameGate`."""
+
+    def resize(self, bytes_max: int, pool_bytes_max: int = UNLIMITED_BYTES, *, request_copies: int = 1) -> None:
+        """`request_copies`: how many times its size a request takes while it is served."""
+        self.bytes_max = bytes_max
+        self.requests.limit = min(bytes_max // POOL_DIVISOR // request_copies, pool_bytes_max)
+        self.replies.limit = min(bytes_max // POOL_DIVISOR, pool_bytes_max)
+        for pool in (self.requests, self.replies):
+            pool.is_capped = pool.limit == pool_bytes_max
+
+    @property
+    def used_bytes(self) -> int:
+        return self.requests.used_bytes + self.replies.used_bytes
+
+    @property
+    def waiting(self) -> int:
+        """Number of calls that wait for memory now."""
+        return len(self.requests.waiting) + len(self.replies.waiting)
+
+    @property
+    def waits(self) -> int:
+        """How often a call has had to wait because the process has too little memory."""
+        return self.requests.waits + self.replies.waits
