@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from shardkv import AsyncClient, Client, OutcomeUnknown
-from shardkv.client.aio.window import Window
+from shardkv.client.aio.flow.window import Window
 from tests.bench.stores import networked
 from tests.worlds import flood
 from tests.worlds.control_groups import ControlGroup

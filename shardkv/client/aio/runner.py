@@ -11,8 +11,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
 from shardkv.base.units import DEFAULT_TIMEOUT_S, to_timeout_s
-from shardkv.client.aio.queued_requests import QueuedRequests, free_cost  # asyncio only
-from shardkv.client.aio.task_age import task_age  # asyncio only
+from shardkv.client.aio.flow.queued_requests import QueuedRequests, free_cost  # asyncio only
+from shardkv.client.aio.flow.task_age import task_age  # asyncio only
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure

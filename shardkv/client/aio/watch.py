@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Self
 
 from shardkv.base.units import Ttl, to_wait_s
-from shardkv.client.aio.queued_requests import QueuedWatch
+from shardkv.client.aio.flow.queued_requests import QueuedWatch
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core.connecting import CTX, closed_error
 from shardkv.client.core.watch import Event, WatchPlan

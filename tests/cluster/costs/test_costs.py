@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 
 from shardkv.base import no_wait
-from shardkv.client.aio import windows
+from shardkv.client.aio.flow import windows
 from tests.cluster.costs.meter import CACHE, DISK, FULL_CACHE, PLACES, Setup, Site, metered_cluster
 from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARED_READS, WRITES
 from tests.worlds.metered_server import ACCELERATORS

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, LockHeld, LockLost, OutcomeUnknown
-from shardkv.client.aio.queued_call import QueuedCall
+from shardkv.client.aio.flow.queued_call import QueuedCall
 from shardkv.locks import waiting
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in, parametrize_form

@@ -1,12 +1,12 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
-from shardkv.client.aio.place import Place
-from shardkv.client.aio.queued_call import QueuedCall
-from shardkv.client.aio.queued_transaction import QueuedTransaction
+from shardkv.client.aio.flow.place import Place
+from shardkv.client.aio.flow.queued_call import QueuedCall
+from shardkv.client.aio.flow.queued_transaction import QueuedTransaction
+from shardkv.client.aio.flow.task_age import task_age
+from shardkv.client.aio.flow.window import Window
+from shardkv.client.aio.flow.windows import Windows, measure
 from shardkv.client.aio.request_batcher import RequestBatcher, SentFrame
-from shardkv.client.aio.task_age import task_age
-from shardkv.client.aio.window import Window
-from shardkv.client.aio.windows import Windows, measure
 from shardkv.transactions.retries import Retries
 from shardkv.transport.restraint import Restraint
 from shardkv.transport.serving.admission.open_requests import OpenRequests

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 from shardkv import AsyncClient, Overloaded, ShardKVError
-from shardkv.client.aio.window import Window
+from shardkv.client.aio.flow.window import Window
 from shardkv.transport.serving.admission import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService

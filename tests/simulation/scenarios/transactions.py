@@ -6,7 +6,7 @@ from itertools import count
 
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.backup.restoring.diff_restore import wait_usable
-from shardkv.client.aio import queued_transaction, reservation_order, windows
+from shardkv.client.aio.flow import queued_transaction, reservation_order, windows
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimRequest

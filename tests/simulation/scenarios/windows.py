@@ -16,7 +16,7 @@ from shardkv import (
     ShardUnavailable,
     TransactionConflict,
 )
-from shardkv.client.aio import windows
+from shardkv.client.aio.flow import windows
 from shardkv.client.aio.request_batcher import RequestBatcher
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
 from shardkv.transport.serving.admission.waiting_calls import WaitingCalls

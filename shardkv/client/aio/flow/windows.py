@@ -11,8 +11,8 @@ from functools import lru_cache
 from math import inf
 from typing import Any, NamedTuple
 
-from shardkv.client.aio.reservation_order import ReservationOrder
-from shardkv.client.aio.window import LoopTick, Window, now
+from shardkv.client.aio.flow.reservation_order import ReservationOrder
+from shardkv.client.aio.flow.window import LoopTick, Window, now
 from shardkv.client.core.direct import NodeDirectory
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView

@@ -13,10 +13,10 @@ from math import inf, log2
 from typing import NoReturn
 from weakref import ref
 
-from shardkv.client.aio.place import PLACE, Place
-from shardkv.client.aio.task_age import TaskAge, start_over, task_age
-from shardkv.client.aio.window import LoopTick, Waiter, Window, now
-from shardkv.client.aio.windows import Obstacle, WindowName, Windows, shared_name
+from shardkv.client.aio.flow.place import PLACE, Place
+from shardkv.client.aio.flow.task_age import TaskAge, start_over, task_age
+from shardkv.client.aio.flow.window import LoopTick, Waiter, Window, now
+from shardkv.client.aio.flow.windows import Obstacle, WindowName, Windows, shared_name
 from shardkv.errors import DeadlineExceeded, Overloaded, RouterUnavailable, ShardKVError, ShardUnavailable
 from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.transactions.inner_writes import is_inside_attempt

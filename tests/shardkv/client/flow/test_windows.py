@@ -14,11 +14,11 @@ import pytest
 
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client import core
-from shardkv.client.aio import window, windows
-from shardkv.client.aio.place import PLACE
-from shardkv.client.aio.queued_transaction import QueuedTransaction
+from shardkv.client.aio.flow import window, windows
+from shardkv.client.aio.flow.place import PLACE
+from shardkv.client.aio.flow.queued_transaction import QueuedTransaction
+from shardkv.client.aio.flow.window import LoopTick, Waiter, Window
 from shardkv.client.aio.transport import AsyncTransport
-from shardkv.client.aio.window import LoopTick, Waiter, Window
 from shardkv.client.core.calls import ClientCall, PageCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, TransactionConflict
 from shardkv.limits import Limits

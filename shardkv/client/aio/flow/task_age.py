@@ -12,7 +12,7 @@ from weakref import ref
 
 import msgspec
 
-from shardkv.client.aio.window import LoopTick, now
+from shardkv.client.aio.flow.window import LoopTick, now
 
 
 class Heirs(msgspec.Struct, eq=False, gc=False):

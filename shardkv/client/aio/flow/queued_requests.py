@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 from math import inf
 from typing import cast
 
-from shardkv.client.aio.place import PLACE, Place, obstacle_in
-from shardkv.client.aio.queued_call import FIXED_PLACES, QueuedCall
-from shardkv.client.aio.window import Window, now
-from shardkv.client.aio.windows import FREE_BYTES, REQUEST_BYTES, ROW_BYTES, Obstacle, WindowName, measure
+from shardkv.client.aio.flow.place import PLACE, Place, obstacle_in
+from shardkv.client.aio.flow.queued_call import FIXED_PLACES, QueuedCall
+from shardkv.client.aio.flow.window import Window, now
+from shardkv.client.aio.flow.windows import FREE_BYTES, REQUEST_BYTES, ROW_BYTES, Obstacle, WindowName, measure
 from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
 from shardkv.client.core.retries import Attempts
 from shardkv.client.core.transaction_calls import ClaimCall

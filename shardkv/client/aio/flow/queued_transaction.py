@@ -16,10 +16,10 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
-from shardkv.client.aio.place import Place
-from shardkv.client.aio.queued_call import FIXED_PLACES, QueuedCall
-from shardkv.client.aio.window import Window, now
-from shardkv.client.aio.windows import WindowName, Windows, measure
+from shardkv.client.aio.flow.place import Place
+from shardkv.client.aio.flow.queued_call import FIXED_PLACES, QueuedCall
+from shardkv.client.aio.flow.window import Window, now
+from shardkv.client.aio.flow.windows import WindowName, Windows, measure
 from shardkv.errors import DeadlineExceeded, ShardKVError, TransactionConflict
 from shardkv.transactions.aio import Send
 from shardkv.transactions.retries import LAST_REQUEST_S, Retries

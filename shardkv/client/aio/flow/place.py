@@ -7,20 +7,28 @@ import asyncio
 from collections.abc import Sequence
 from contextvars import ContextVar
 from math import inf
+from typing import Protocol
 
 import msgspec
 
-from shardkv.client.aio.window import LoopTick, Window, now
-from shardkv.client.aio.windows import Obstacle, WindowName, Windows
+from shardkv.client.aio.flow.window import LoopTick, Window, now
+from shardkv.client.aio.flow.windows import Obstacle, WindowName, Windows
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
 from shardkv.wire.blocked_errors import is_blocked
 from shardkv.wire.frames import WANT_BRIEF, Message, Read, Refused, Write
 from shardkv.wire.messages import Count, ScanRequest
 from shardkv.wire.scan_many import ScanMany
-lazy from shardkv.client.aio.request_batcher import PendingRequest
 
 NO_ANSWER = UnavailableError, DeadlineExceeded, OutcomeUnknown, Overloaded
+
+
+class SentRequest(Protocol):
+    """A request that was sent with a place. `PendingRequest` implements and describes the members."""
+
+    sent_at: float
+
+    def late_outcome(self) -> asyncio.Future[Outcome]: ...
 
 
 class Place(msgspec.Struct, eq=False):
@@ -35,7 +43,7 @@ class Place(msgspec.Struct, eq=False):
     is_brief: bool = False
     """Whether others need the window, so that its request must not wait there for a key or shard of its own."""
     is_returned: bool = False
-    requests: "list[PendingRequest]" = []  # noqa: UP037
+    requests: list[SentRequest] = []
 
     def __post_init__(self) -> None:
         self.taken_in = self.windows.tick()

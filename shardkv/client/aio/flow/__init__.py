@@ -1,0 +1,13 @@
+"""Flow control of `AsyncClient`: a crowd of calls waits in the client, unsent, and not in a server.
+
+    window             limits the unanswered bytes of requests that are alike, and keeps the others in a line
+    windows            which window a request needs
+    reservation_order  reservations that clash are sent one after the other
+    place              what a request has while it is sent
+    task_age           which tasks a closed line refuses
+    queued_call, queued_requests, queued_transaction
+                       the way of a batch, page, count or transaction through the windows
+
+The rules are O14 to O19 of shardkv/transport/OVERLOAD.md. The tests are in tests/shardkv/client/flow/, and in
+tests/simulation/scenarios/windows.py.
+"""
