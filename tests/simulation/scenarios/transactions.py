@@ -6,7 +6,7 @@ from itertools import count
 
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.backup.restoring.diff_restore import wait_usable
-from shardkv.client.aio.flow import queued_transaction, reservation_order, windows
+from shardkv.client.aio.flow import queued_transaction, windows
 from shardkv.wire.frames import Read, Write
 from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimRequest
@@ -174,7 +174,7 @@ def slow_function_on_hot_keys():
 
 def client_freezes_with_64_reservations():
     queued_transaction.FIXED_PLACES, windows.START_BYTES = 100, 1 << 30  # as with threads, none waits in the client
-    reservation_order.OrderedClaim.wait = lambda _: asyncio.sleep(0)
+    windows.OrderedClaim.wait = lambda _: asyncio.sleep(0)
     story = _quiet_story()
     loop = _start(story, "frozen", _increment(0.5, []), tasks=70)
     story.wait(lambda: sum("RESERVATION" in each for each in story.claims()) >= 64)

@@ -1,8 +1,7 @@
 """Flow control of `AsyncClient`: a crowd of calls waits in the client, unsent, and not in a server.
 
     window             limits the unanswered bytes of requests that are alike, and keeps the others in a line
-    windows            which window a request needs
-    reservation_order  reservations that clash are sent one after the other
+    windows            which window a request needs; the order of reservations that clash
     place              what a request has while it is sent
     task_age           which tasks a closed line refuses
     queued_call, queued_requests, queued_transaction
