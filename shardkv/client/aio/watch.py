@@ -41,12 +41,12 @@ class AsyncWatch[Key, Value](WatchState):
         plan = self._plan
         self._transport.watches.add(self)
         try:
-            async with QueuedWatch(self._transport.running_windows, timeout_s).turn(*plan.first_span) as place:
-                deadline = place.begins_at + timeout_s
+            async with QueuedWatch(self._transport.running_windows, timeout_s).turn(*plan.first_span) as permit:
+                deadline = permit.begins_at + timeout_s
                 self._channel = await self._transport.watch_channel(timeout_s, deadline)
                 await self._wait(deadline, lambda: plan.has_started or bool(plan.missing))
                 if plan.missing:
-                    place.step_aside(b"")
+                    permit.step_aside(b"")
                     await self._wait(deadline, lambda: plan.has_started)
                 if self._closed:
                     raise closed_error()

@@ -1,6 +1,6 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
-from shardkv.client.aio.flow.place import Place
+from shardkv.client.aio.flow.permit import Permit
 from shardkv.client.aio.flow.queued_call import QueuedCall
 from shardkv.client.aio.flow.queued_transaction import QueuedTransaction
 from shardkv.client.aio.flow.task_age import task_age
@@ -101,12 +101,12 @@ OVERLOAD_REMOVALS = {
     "O14/keys": (
         "commits_wait_for_many_different_keys",
         "Busy keys delay",
-        (Place.mark, "if self.is_brief", "if False"),
+        (Permit.mark, "if self.is_brief", "if False"),
     ),
     "O14/shard": (
         "batches_wait_for_an_unavailable_shard",
         "An unavailable shard delays",
-        (Place.__post_init__, "self.is_brief = ", "self.is_brief = False and "),
+        (Permit.__post_init__, "self.is_brief = ", "self.is_brief = False and "),
     ),
     "O14/lease": (
         "job_keeps_its_lease_beside_a_crowd",
@@ -122,7 +122,7 @@ OVERLOAD_REMOVALS = {
     "O15/cancelled": (
         "overload_of_a_slow_link_that_the_program_cancels",
         "more than the excess",
-        (Place.end, "and self.requests:", "and False:"),
+        (Permit.end, "and self.requests:", "and False:"),
     ),
     "O16": (
         "crowd_waits_for_a_frozen_node",

@@ -173,7 +173,7 @@ def slow_function_on_hot_keys():
 
 
 def client_freezes_with_64_reservations():
-    queued_transaction.FIXED_PLACES, windows.START_BYTES = 100, 1 << 30  # as with threads, none waits in the client
+    queued_transaction.FIXED_PERMITS, windows.START_BYTES = 100, 1 << 30  # as with threads, none waits in the client
     windows.OrderedClaim.wait = lambda _: asyncio.sleep(0)
     story = _quiet_story()
     loop = _start(story, "frozen", _increment(0.5, []), tasks=70)

@@ -53,7 +53,7 @@ def _in_client(s, program, *, send_s=0.0, is_warm=True, **options):
             RequestBatcher._send_group = send_slowly if send_s else send
             await program(db)
             RequestBatcher._send_group = send
-            answered_by = peek() + db._timeout_s  # cancelled requests keep their places
+            answered_by = peek() + db._timeout_s  # cancelled requests keep their permits
             while not db._transport.windows.are_empty and peek() < answered_by:
                 await asyncio.sleep(0.1)
             expect(db._transport.windows.are_empty, "A window is not empty at the end.")
@@ -450,7 +450,7 @@ def overload_of_batches_that_the_program_cancels():
 
 
 def overload_of_a_slow_link_that_the_program_cancels():
-    """A cancelled request is still on the link, so its place must not go to the next one."""
+    """A cancelled request is still on the link, so its permit must not go to the next one."""
     s, seconds, rate, value = Stage(), 6 * TIMEOUT_S, 10, bytes(4000)
 
     async def program(db):

@@ -2,7 +2,7 @@
 
     window             limits the unanswered bytes of requests that are alike, and keeps the others in a line
     windows            which window a request needs; the order of reservations that clash
-    place              what a request has while it is sent
+    permit             a window's permission to send one request
     task_age           which tasks a closed line refuses
     queued_call, queued_requests, queued_transaction
                        the way of a batch, page, count or transaction through the windows

@@ -1,6 +1,6 @@
-"""`QueuedCall`: one call's way through the lines, until its next request has a place.
+"""`QueuedCall`: one call's way through the lines, until its next request has a permit.
 
-Invariant: the timeout of a request begins when it has its place.
+Invariant: the timeout of a request begins when it has its permit.
 
 The garbage collector visits all objects of a waiting call again and again, and that can be most of the cost of a large
 crowd. So a wait has few coroutines, and calls that are alike share the name of their window.
@@ -13,7 +13,7 @@ from math import inf, log2
 from typing import NoReturn
 from weakref import ref
 
-from shardkv.client.aio.flow.place import PLACE, Place
+from shardkv.client.aio.flow.permit import PERMIT, Permit
 from shardkv.client.aio.flow.task_age import TaskAge, start_over, task_age
 from shardkv.client.aio.flow.window import LoopTick, Waiter, Window, now
 from shardkv.client.aio.flow.windows import Obstacle, WindowName, Windows, shared_name
@@ -22,7 +22,7 @@ from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.transactions.inner_writes import is_inside_attempt
 from shardkv.wire.frames import Message
 
-FIXED_PLACES = 4
+FIXED_PERMITS = 4
 """For counts, and for the reservations of one key: more at a time would finish no sooner."""
 RETRY_AFTER_MS = 250
 
@@ -59,8 +59,8 @@ class QueuedCall:
         size_class: object,
         keys: Sequence[bytes],
         obstacle: Obstacle | None = None,
-    ) -> Place:
-        """Wait for a place. If more is known by its turn, the request changes the line.
+    ) -> Permit:
+        """Wait for a permit. If more is known by its turn, the request changes the line.
 
         `keys`: those that may be locked. `obstacle`: what it is known to wait for.
         """
@@ -75,7 +75,7 @@ class QueuedCall:
                     await self._refuse()
             for window in lines:
                 if window.try_enter(cost):
-                    return self._place_in(name, window, cost, keys)
+                    return self._permit_in(name, window, cost, keys)
             windows.want_routes()
             asked_at = min(asked_at, now())
             granted = await self._wait(name, lines, cost, asked_at)
@@ -84,7 +84,7 @@ class QueuedCall:
             try:
                 better = self._narrow(better, request, keys)
                 if granted and (is_right := better == name):
-                    return self._place_in(name, granted, cost, keys)
+                    return self._permit_in(name, granted, cost, keys)
             finally:
                 if granted and not is_right:
                     granted.pass_on(cost)
@@ -105,23 +105,23 @@ class QueuedCall:
     def _open(self, name: WindowName, cost: int) -> Window:
         return self._windows.open(name, self._timeout_s, 0)
 
-    def _place_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Place:
+    def _permit_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Permit:
         """In the window of a key, only that key counts. Otherwise a crowd would soon have a window for each key."""
-        place = Place(self._windows, name, window, cost, (name.obstacle,) if type(name.obstacle) is bytes else keys)
-        PLACE.set(place)
+        permit = Permit(self._windows, name, window, cost, (name.obstacle,) if type(name.obstacle) is bytes else keys)
+        PERMIT.set(permit)
         self._age.keep()
-        return place
+        return permit
 
-    def _end(self, place: Place, error: BaseException | None) -> None:
-        PLACE.set(None)
+    def _end(self, permit: Permit, error: BaseException | None) -> None:
+        PERMIT.set(None)
         if self._lines and isinstance(error, asyncio.CancelledError):
             self._note_given_up()
-        place.end(error)
+        permit.end(error)
 
     # O16: the wait
 
     async def _wait(self, name: WindowName, lines: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
-        """Return the window in which it has got a place. None: choose again."""
+        """Return the window in which it has got a permit. None: choose again."""
         if lines[0] not in self._lines:
             self._lines += lines[:1]
         waiter = Waiter(cost, self._windows.tick(), lines)

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from math import inf
 from typing import cast
 
-from shardkv.client.aio.flow.place import PLACE, Place, obstacle_in
-from shardkv.client.aio.flow.queued_call import FIXED_PLACES, QueuedCall
+from shardkv.client.aio.flow.permit import PERMIT, Permit, obstacle_in
+from shardkv.client.aio.flow.queued_call import FIXED_PERMITS, QueuedCall
 from shardkv.client.aio.flow.window import Window, now
 from shardkv.client.aio.flow.windows import FREE_BYTES, REQUEST_BYTES, ROW_BYTES, Obstacle, WindowName, measure
 from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
@@ -23,7 +23,7 @@ from shardkv.wire.messages import Count
 from shardkv.wire.operations import work_of
 from shardkv.wire.spans import is_one_key
 
-HOLDER_PLACES = 4096
+HOLDER_PERMITS = 4096
 """For the extensions and releases of locks. A busy loop delays their answers, but a small window loses the locks."""
 
 
@@ -33,32 +33,32 @@ class QueuedRequests(QueuedCall):
     For the first exchange, `use(await turn(call), call)` can replace `wait`, and needs no `Attempts`.
     """
 
-    _place: Place | None = None
+    _permit: Permit | None = None
 
     def _open(self, name: WindowName, cost: int) -> Window:
         if name.kind is WriteCall and name.obstacle is None and LEASE_ENDS_AT.get() != inf:
-            return self._windows.open(name, self._timeout_s, HOLDER_PLACES * cost)
+            return self._windows.open(name, self._timeout_s, HOLDER_PERMITS * cost)
         is_count = isinstance(name.kind, type) and issubclass(name.kind, CountCall)
-        return self._windows.open(name, self._timeout_s, FIXED_PLACES * cost * is_count)
+        return self._windows.open(name, self._timeout_s, FIXED_PERMITS * cost * is_count)
 
-    def _place_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Place:
+    def _permit_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Permit:
         """Batches do not hold each other up. So a key of theirs is an obstacle only once a server has said so."""
-        return super()._place_in(name, window, cost, ())
+        return super()._permit_in(name, window, cost, ())
 
     def note_begun(self) -> None:
         """Report that the call was sent already, or continues an earlier one. It is then never refused as new."""
         self._is_new = False
 
     async def wait(self, attempts: Attempts) -> None:
-        """Wait for a place for the next calls, or fail them. A retry keeps its place, unless it has an obstacle."""
+        """Wait for a permit for the next calls, or fail them. A retry keeps its permit, unless it has an obstacle."""
         calls = attempts.next_calls
         if not calls or isinstance(calls[0], ClaimCall):  # `QueuedTransaction` has given that its turn
             return
         obstacle = obstacle_in(calls[0].error)
-        if obstacle is not None and (place := PLACE.get()) and place.is_brief:  # also that of a transaction
-            place.step_aside(obstacle)
-            self._place = None
-        elif self._place or calls[0].error is not None:
+        if obstacle is not None and (permit := PERMIT.get()) and permit.is_brief:  # also that of a transaction
+            permit.step_aside(obstacle)
+            self._permit = None
+        elif self._permit or calls[0].error is not None:
             return
         since = now()
         try:
@@ -68,8 +68,8 @@ class QueuedRequests(QueuedCall):
         else:
             attempts.deadline += now() - since
 
-    def turn(self, call: ClientCall, *others: ClientCall, obstacle: Obstacle | None = None) -> Awaitable[Place]:
-        """Wait for one place for these calls. Raises ShardKVError if they get none."""
+    def turn(self, call: ClientCall, *others: ClientCall, obstacle: Obstacle | None = None) -> Awaitable[Permit]:
+        """Wait for one permit for these calls. Raises ShardKVError if they get none."""
         request = _request_of(call)
         kind = call.op.name if type(call) is ClientCall else type(call)
         if type(call) is ClientCall and work_of(call.request()) is None:
@@ -80,60 +80,60 @@ class QueuedRequests(QueuedCall):
         keys = (call.rows.keys[0],) if isinstance(call, RowsCall) and call.rows.keys else ()
         return self._take(kind, request, cost, size_class, keys, obstacle)
 
-    def use(self, place: Place, *calls: ClientCall) -> None:
-        """Keep the place of these calls until they are answered."""
-        self._place = place
+    def use(self, permit: Permit, *calls: ClientCall) -> None:
+        """Keep the permit of these calls until they are answered."""
+        self._permit = permit
         for call in calls:
-            place.mark(_request_of(call))
+            permit.mark(_request_of(call))
 
     def try_ahead(self, call: ClientCall) -> bool:
-        """Take a place for a prefetched page, if that needs no wait. Run this in the context that sends the page."""
+        """Take a permit for a prefetched page, if that needs no wait. Run this in the context that sends the page."""
         assert isinstance(call, PageCall)
         windows, (cost, size_class) = self._start(), measure(call.scan)
         name = WindowName(type(call), size_class, self._class, windows.nodes_of(call.scan))
         name = self._narrow(name, call.scan, ())
         if (window := self._open(windows.alternatives(name)[0], cost)).try_enter(cost):
-            self._place = self._place_in(name, window, cost, ())
-        return self._place is not None
+            self._permit = self._permit_in(name, window, cost, ())
+        return self._permit is not None
 
     def note_exchanged(self, calls: Sequence[ClientCall], attempts: Attempts) -> None:
-        """Return the place if the calls were answered."""
-        if (place := self._place) is None:
+        """Return the permit if the calls were answered."""
+        if (permit := self._permit) is None:
             return
-        attempts.deadline = max(attempts.deadline, place.begins_at + self._timeout_s)
+        attempts.deadline = max(attempts.deadline, permit.begins_at + self._timeout_s)
         for call in calls:
             if isinstance(call.error, Overloaded):
-                place.window.note_overload(place.cost)
+                permit.window.note_overload(permit.cost)
             if call.state is not CallState.DONE and (call.timed_out or call.error is not None):
                 return
-        self._place = None
-        self._end(place, None)
+        self._permit = None
+        self._end(permit, None)
 
     def leave(self, calls: Sequence[ClientCall], *, is_cancelled: bool = False) -> None:
-        """Return the place, whatever has become of the calls."""
-        if (place := self._place) is None:
+        """Return the permit, whatever has become of the calls."""
+        if (permit := self._permit) is None:
             return
-        self._place = None
-        self._end(place, asyncio.CancelledError() if is_cancelled else _failure_of(calls))
+        self._permit = None
+        self._end(permit, asyncio.CancelledError() if is_cancelled else _failure_of(calls))
 
 
 class QueuedWatch(QueuedCall):
-    """A watch has a place until it has started. O17 refuses none, since all of them are meant to wait."""
+    """A watch has a permit until it has started. O17 refuses none, since all of them are meant to wait."""
 
     _is_new = False
 
     @asynccontextmanager
-    async def turn(self, start: bytes, stop: bytes | None) -> AsyncIterator[Place]:
-        """Wait for a place for a watch of these keys, and keep it during the block."""
+    async def turn(self, start: bytes, stop: bytes | None) -> AsyncIterator[Permit]:
+        """Wait for a permit for a watch of these keys, and keep it during the block."""
         alike = Read(0, 0, 0, None, [start]) if is_one_key(start, stop) else Count(start, stop)
-        place = await self._take(QueuedWatch, alike, REQUEST_BYTES, type(alike), ())
+        permit = await self._take(QueuedWatch, alike, REQUEST_BYTES, type(alike), ())
         try:
             await asyncio.sleep(0)  # the program may be starting a crowd, which is no part of the timeout
-            yield place
+            yield permit
         except BaseException as error:
-            self._end(place, error)
+            self._end(permit, error)
             raise
-        self._end(place, None)
+        self._end(permit, None)
 
 
 def _failure_of(calls: Sequence[ClientCall]) -> ShardKVError | None:

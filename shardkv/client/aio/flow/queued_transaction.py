@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
-from shardkv.client.aio.flow.place import Place
-from shardkv.client.aio.flow.queued_call import FIXED_PLACES, QueuedCall
+from shardkv.client.aio.flow.permit import Permit
+from shardkv.client.aio.flow.queued_call import FIXED_PERMITS, QueuedCall
 from shardkv.client.aio.flow.window import Window, now
 from shardkv.client.aio.flow.windows import WindowName, Windows, measure
 from shardkv.errors import DeadlineExceeded, ShardKVError, TransactionConflict
@@ -68,14 +68,14 @@ class QueuedTransaction(QueuedCall):
         """`key`: a key for which the request is known to wait."""
         since = now()
         try:
-            place = await self._take(type(request), request, *measure(request), keys, key)
+            permit = await self._take(type(request), request, *measure(request), keys, key)
         except ShardKVError:
             self._note_wait(since, now())
             raise
         self._may_hold |= _is_reservation(request)
         self._retries.is_in_crowd |= bool(self._lines or self._windows.waiting)
-        self._has_shared_key = place.name.obstacle is not None
-        place.mark(request)
+        self._has_shared_key = permit.name.obstacle is not None
+        permit.mark(request)
         try:
             if type(request) is ClaimRequest and _is_reservation(request):
                 self._note_wait(since, now())
@@ -83,17 +83,17 @@ class QueuedTransaction(QueuedCall):
             else:
                 answer = await self._send(request, timeout_s)
         except BaseException as error:
-            self._end(place, error)
-            self._note_wait(since, place.begins_at)
+            self._end(permit, error)
+            self._note_wait(since, permit.begins_at)
             if not isinstance(error, ShardKVError) or not isinstance(obstacle := error.detail.get("key"), bytes):
                 raise
             if key is None and error.detail.get("is_brief"):
                 return await self._send_in_turn(request, timeout_s, (), obstacle)
             if line := self._windows.by_name.get(self._line_of(obstacle)):
-                self._note_wait(place.begins_at, line.moved_at)  # at the node, it has waited for calls of that line
+                self._note_wait(permit.begins_at, line.moved_at)  # at the node, it has waited for calls of that line
             raise
-        self._end(place, None)
-        self._note_wait(since, place.begins_at)
+        self._end(permit, None)
+        self._note_wait(since, permit.begins_at)
         return answer
 
     async def _send_at_once(self, request: Message, timeout_s: float) -> Any:
@@ -124,10 +124,10 @@ class QueuedTransaction(QueuedCall):
         self._age.keep()
         key = next(filter(self._is_busy, claim.exclusive), key)
         name, since = self._line_of(key), now()
-        line = self._windows.open(name, self._timeout_s, FIXED_PLACES)
+        line = self._windows.open(name, self._timeout_s, FIXED_PERMITS)
         if not line.try_enter(1):
             await self._wait(name, (line,), 1, since)
-        place, self._may_hold = Place(self._windows, name, line, 1), True
+        permit, self._may_hold = Permit(self._windows, name, line, 1), True
         self._note_wait(since, now())
         outcome: BaseException | None = None
         try:
@@ -137,7 +137,7 @@ class QueuedTransaction(QueuedCall):
             raise
         finally:
             self._note_wait(since, line.moved_at)
-            self._end(place, outcome)
+            self._end(permit, outcome)
 
     # O19: many busy keys
 

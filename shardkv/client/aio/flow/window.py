@@ -3,7 +3,7 @@
 OVERLOAD.md in shardkv/transport has the rules: O15 for its size, O16 for the end of a wait, and O17 for new calls.
 
 Invariants: only an answer makes it larger; calls wait only while it is full. It needs no timer, since each request that
-has a place gets an outcome.
+has a permit gets an outcome.
 """
 
 import asyncio
@@ -35,11 +35,11 @@ class LoopTick(msgspec.Struct, eq=False, gc=False):
 
 
 type Turn = Window | ShardKVError | None
-"""The end of a wait: the window that has a place, the error that has stopped the line, or None after `dismiss`."""
+"""The end of a wait: the window that has a permit, the error that has stopped the line, or None after `dismiss`."""
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """A request that stands in the lines of one or more full windows, and takes the first place that it gets.
+    """A request that stands in the lines of one or more full windows, and takes the first permit that it gets.
 
     Await `turn`, and call `give_up` if that raises.
     """
@@ -63,7 +63,7 @@ class Waiter(msgspec.Struct, eq=False):
         return is_waiting
 
     def give_up(self) -> None:
-        """Leave all lines, and pass on a place that has come too late."""
+        """Leave all lines, and pass on a permit that has come too late."""
         self.end(None)
         if not self.turn.cancelled() and isinstance(turn := self.turn.result(), Window):
             turn.leave(self.cost)
@@ -78,10 +78,10 @@ class Window:
     def __init__(self, size: int, timeout_s: float, patience_s: float, *, adapts: bool) -> None:
         self._loop = asyncio.get_running_loop()
         self.load = 0
-        """The cost of the requests that have a place. The last one may exceed the size."""
+        """The cost of the requests that have a permit. The last one may exceed the size."""
         self.line: OrderedDict[Waiter, None] = OrderedDict()
         self.moved_at = -inf
-        """When it last got an answer, or a waiter passed its place on."""
+        """When it last got an answer, or a waiter passed its permit on."""
         self.used_at = self._loop.time()
         self._size = self._first_size = size
         self._adapts = adapts
@@ -92,10 +92,10 @@ class Window:
         self._waited_at = -inf
         """When a wait last ended."""
 
-    # Places
+    # Permits
 
     def try_enter(self, cost: int) -> bool:
-        """Take a place, if there is room and no call waits."""
+        """Take a permit, if there is room and no call waits."""
         if self.line or self.load >= self._size:
             return False
         self.load += cost
@@ -103,11 +103,11 @@ class Window:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the requests that have places fill half of the window."""
+        """Whether the requests that have permits fill half of the window."""
         return 2 * self.load >= self._size
 
     def leave(self, cost: int) -> None:
-        """Return a place, and give the room to the oldest waiters."""
+        """Return a permit, and give the room to the oldest waiters."""
         self.load -= cost
         self.used_at = self._loop.time()
         while self.line and self.load < self._size and not self._loop.is_closed():
@@ -116,12 +116,12 @@ class Window:
             self._waited_at = self.used_at
 
     def pass_on(self, cost: int) -> None:
-        """Return a place that was not used. The line moves, although no answer has come."""
+        """Return a permit that was not used. The line moves, although no answer has come."""
         self.moved_at = self._loop.time()
         self.leave(cost)
 
     def dismiss(self) -> None:
-        """End all waits without a place."""
+        """End all waits without a permit."""
         for waiter in [*self.line]:
             waiter.end(None)
 

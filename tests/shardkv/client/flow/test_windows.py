@@ -15,7 +15,7 @@ import pytest
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client import core
 from shardkv.client.aio.flow import window, windows
-from shardkv.client.aio.flow.place import PLACE
+from shardkv.client.aio.flow.permit import PERMIT
 from shardkv.client.aio.flow.queued_transaction import QueuedTransaction
 from shardkv.client.aio.flow.window import LoopTick, Waiter, Window
 from shardkv.client.aio.transport import AsyncTransport
@@ -59,8 +59,8 @@ async def test_waiters_go_oldest_first_and_no_request_passes_them():
         assert not any(later.done() for later in waiters[number + 1 :])
 
 
-@pytest.mark.parametrize(("took_s", "places"), [(0.01, 16), (0.2, 10)])
-async def test_the_size_follows_the_time_of_the_answers(took_s, places):
+@pytest.mark.parametrize(("took_s", "permits"), [(0.01, 16), (0.2, 10)])
+async def test_the_size_follows_the_time_of_the_answers(took_s, permits):
     line = new_window(8 * 100)
     while line.try_enter(100):
         pass
@@ -68,7 +68,7 @@ async def test_the_size_follows_the_time_of_the_answers(took_s, places):
         line.note_answer(100, 0.01)
     for _ in range(4):
         line.note_answer(100, took_s)
-    assert line._size // 100 == places
+    assert line._size // 100 == permits
 
 
 async def test_a_line_refuses_only_new_tasks_and_only_while_it_moves_with_an_overdue_waiter():
@@ -82,19 +82,19 @@ async def test_a_line_refuses_only_new_tasks_and_only_while_it_moves_with_an_ove
     assert await overdue and not line.refuses(inf)
 
 
-@pytest.mark.parametrize("has_place", [False, True])
-async def test_a_cancelled_waiter_passes_its_place_on(has_place):
+@pytest.mark.parametrize("has_permit", [False, True])
+async def test_a_cancelled_waiter_passes_its_permit_on(has_permit):
     line = new_window()
     line.try_enter(1)
     first, second = wait_in(line), wait_in(line)
-    if not has_place:
+    if not has_permit:
         first.turn.cancel()
     line.leave(1)
     first.give_up()
     assert second.turn.result() is line and line.load == 1 and not line.line
 
 
-async def test_a_waiter_in_several_lines_takes_one_place_and_fails_only_with_its_last_line():
+async def test_a_waiter_in_several_lines_takes_one_permit_and_fails_only_with_its_last_line():
     stuck, moving = lines = [Window(1, 0, NEVER_S, adapts=True) for _ in range(2)]
     assert all(line.try_enter(1) for line in lines)
     first, second = (wait_in(*lines, waited_s=1).turn for _ in range(2))
@@ -150,12 +150,12 @@ CALLS = {
 async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
     """After `queue_timeout`, or when the requests ahead of it have failed."""
 
-    def refuse_place(line, cost):
+    def refuse_permit(line, cost):
         if error is DeadlineExceeded:
             asyncio.get_running_loop().call_later(0.02, line.note_failure, OutcomeUnknown(""))
         return False
 
-    monkeypatch.setattr(Window, "try_enter", refuse_place)
+    monkeypatch.setattr(Window, "try_enter", refuse_permit)
     if error is Overloaded:
         db._transport.windows.queue_timeout_s = 0.02
     else:
@@ -188,17 +188,17 @@ def kinds_of(base):
 
 async def test_every_kind_of_call_waits_in_a_window(db, monkeypatch):
     """A new subclass of ClientCall, or a new operation of applications, needs a call here."""
-    placed, unplaced, exchange = set(), set(), AsyncTransport.exchange
+    with_permit, without_permit, exchange = set(), set(), AsyncTransport.exchange
 
-    async def note_places(transport, calls, *arguments):
+    async def note_permits(transport, calls, *arguments):
         for call in calls:
-            (placed if PLACE.get() else unplaced).update([*type(call).__mro__, getattr(call, "op", None)])
+            (with_permit if PERMIT.get() else without_permit).update([*type(call).__mro__, getattr(call, "op", None)])
         await exchange(transport, calls, *arguments)
 
     (batch_in_one_shard := WriteBatch()).put("key", "")
     for module in pkgutil.walk_packages(core.__path__, f"{core.__name__}."):
         import_module(module.name)
-    monkeypatch.setattr(AsyncTransport, "exchange", note_places)
+    monkeypatch.setattr(AsyncTransport, "exchange", note_permits)
     async with db:
         db._transport.windows.free_bytes = 0  # as in a crowd
         for call in *(CALLS[name] for name in CALLS if name != "overlapping reads"), in_a_snapshot, read_a_partition:
@@ -217,8 +217,8 @@ async def test_every_kind_of_call_waits_in_a_window(db, monkeypatch):
     classes = {kind for kind in kinds_of(ClientCall) if kind.__module__.startswith("shardkv.")}
     operations = {op for op, kind in OPERATIONS.items() if kind.right in ("read", "write")}
     # `QueuedWatch` has tests of its own. A release follows a reservation, and a holder of one never waits (O18).
-    assert classes | operations - {Op.WATCH, Op.RELEASE} <= placed
-    assert not unplaced
+    assert classes | operations - {Op.WATCH, Op.RELEASE} <= with_permit
+    assert not without_permit
 
 
 async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
@@ -265,7 +265,7 @@ async def test_a_call_on_one_key_waits_with_few_objects(db, name):
 
 
 @pytest.mark.parametrize("error", [Overloaded, DeadlineExceeded])
-async def test_a_put_that_gets_no_place_has_no_effect(db, monkeypatch, error):
+async def test_a_put_that_gets_no_permit_has_no_effect(db, monkeypatch, error):
     async with db:
         await db.ping()
         db._transport.windows.free_bytes, db._transport.windows.queue_timeout_s = 0, 0.01 * (error is Overloaded)
@@ -293,7 +293,7 @@ async def test_a_scan_that_has_begun_is_not_refused(db, monkeypatch):
             await scan(db)
 
 
-async def test_a_cancelled_prefetch_keeps_its_place_until_its_answer_comes(db):
+async def test_a_cancelled_prefetch_keeps_its_permit_until_its_answer_comes(db):
     async with db:
         await db.ping()
         link, ahead = db._transport._peer._wire._transport, db._transport.ahead()
@@ -362,7 +362,7 @@ async def test_functions_may_wait_for_each_other_and_nest(db):
 
 
 @pytest.mark.parametrize("name", ["get", "put", "put_many", "scan", "count", "transact"])
-async def test_calls_that_are_cancelled_at_any_step_leave_no_place_taken(db, name):
+async def test_calls_that_are_cancelled_at_any_step_leave_no_permit_taken(db, name):
     start = (CALLS | ON_ONE_KEY)[name]
     async with db:
         await start(db)

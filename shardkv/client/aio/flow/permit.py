@@ -1,6 +1,6 @@
-"""`Place`: the permission of a window to send one request.
+"""`Permit`: the permission of a window to send one request.
 
-Invariant: a place is returned once, when its request has an outcome, even if its call was cancelled before.
+Invariant: a permit is returned once, when its request has an outcome, even if its call was cancelled before.
 """
 
 import asyncio
@@ -24,14 +24,14 @@ NO_ANSWER = UnavailableError, DeadlineExceeded, OutcomeUnknown, Overloaded
 
 
 class SentRequest(Protocol):
-    """A request that was sent with a place. `PendingRequest` implements and describes the members."""
+    """A request that was sent with a permit. `PendingRequest` implements and describes the members."""
 
     sent_at: float
 
     def late_outcome(self) -> asyncio.Future[Outcome]: ...
 
 
-class Place(msgspec.Struct, eq=False):
+class Permit(msgspec.Struct, eq=False):
     windows: Windows
     name: WindowName
     window: Window
@@ -59,7 +59,7 @@ class Place(msgspec.Struct, eq=False):
         return self.taken_in.ended_at if self.taken_in.ended_at < inf else now()
 
     def mark(self, request: Message) -> None:
-        """Tell the servers whether a request of this place may wait for an obstacle."""
+        """Tell the servers whether a request of this permit may wait for an obstacle."""
         if type(request) is Read or type(request) is Write:
             request.want = request.want | WANT_BRIEF if self.is_brief else request.want & ~WANT_BRIEF
         elif type(request) is ScanRequest or type(request) is ScanMany or type(request) is Count:
@@ -85,7 +85,7 @@ class Place(msgspec.Struct, eq=False):
         self.window.leave(self.cost)
 
     def step_aside(self, obstacle: Obstacle) -> None:
-        """Return the place, since its request was refused for an obstacle that the others may not have."""
+        """Return the permit, since its request was refused for an obstacle that the others may not have."""
         if type(obstacle) is int:
             self.windows.unavailable.add(obstacle)
         self._close()
@@ -98,7 +98,7 @@ class Place(msgspec.Struct, eq=False):
                 sent[key] = count - 1
 
 
-PLACE: ContextVar[Place | None] = ContextVar("shardkv_place", default=None)
+PERMIT: ContextVar[Permit | None] = ContextVar("shardkv_permit", default=None)
 """That of the request which the running task sends."""
 
 
