@@ -51,7 +51,7 @@ class OperationKind(NamedTuple):
     label: str | None = None
     """Its name in the metrics and the slow log. None: it is not measured, for example because it waits on purpose."""
     work: Work | None = None
-    """The line in which it waits on a server that is behind. None: it goes first."""
+    """The queue in which it waits on a server that is behind. None: it goes first."""
     changes_data: bool = False
     """Whether it writes or deletes keys. If it has started and gets no answer, it ends in OutcomeUnknown."""
 

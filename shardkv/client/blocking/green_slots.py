@@ -22,7 +22,7 @@ def threads_are_green() -> bool:
 
 
 class GreenSlots:
-    """Gives a slot to `size` callers at a time: the first ones in its line."""
+    """Gives a slot to `size` callers at a time: the first ones in its queue."""
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -31,22 +31,22 @@ class GreenSlots:
 
     def on_fork(self) -> None:
         self._lock = threading.RLock()
-        self._line: deque[threading.Event] = deque()
+        self._queue: deque[threading.Event] = deque()
 
     @contextmanager
     def slot(self, timeout_s: float, deadline: float) -> Iterator[None]:
         """Wait for a slot until `deadline` (monotonic), and keep it during the block. Raises DeadlineExceeded."""
-        line, is_due = self._line, threading.Event()
+        queue, is_due = self._queue, threading.Event()
         try:
             with self._lock:
-                line.append(is_due)
-                must_wait = len(line) > self._size
+                queue.append(is_due)
+                must_wait = len(queue) > self._size
             if must_wait and not is_due.wait(min(deadline - time.monotonic(), threading.TIMEOUT_MAX)):
                 message = f"All {self._size} connections of this client were in use for {timeout_s:g} s."
                 raise DeadlineExceeded(message, hint="Raise `connections_max`.")
             yield
         finally:
             with self._lock:
-                line.remove(is_due)
-                if len(line) >= self._size:
-                    line[self._size - 1].set()
+                queue.remove(is_due)
+                if len(queue) >= self._size:
+                    queue[self._size - 1].set()

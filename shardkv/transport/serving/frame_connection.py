@@ -28,7 +28,7 @@ from shardkv.transport.serving.admission.load_limits import USUAL_MS, Freshness
 from shardkv.transport.serving.admission.memory_budget import Allotment
 from shardkv.transport.serving.admission.open_request import CALL_ROWS, FRAME_ROWS
 from shardkv.transport.serving.admission.open_requests import STALL_S
-from shardkv.transport.serving.admission.waiting_line import HURRIED_BELOW_S
+from shardkv.transport.serving.admission.wait_queue import HURRIED_BELOW_S
 from shardkv.transport.serving.probe import is_probe
 from shardkv.transport.serving.server_connection import (
     DEADLINE_MS_MAX,

@@ -10,7 +10,7 @@ from shardkv.client.aio.request_batcher import RequestBatcher, SentFrame
 from shardkv.transactions.retries import Retries
 from shardkv.transport.restraint import Restraint
 from shardkv.transport.serving.admission.open_requests import OpenRequests
-from shardkv.transport.serving.admission.waiting_line import WaitingLine
+from shardkv.transport.serving.admission.wait_queue import WaitQueue
 from shardkv.transport.serving.admission.waiting_room import WaitingRoom
 from shardkv.transport.serving.frame_connection import FrameConnection
 from shardkv_node.reads.read_gate import ReadGate
@@ -32,17 +32,21 @@ _COUNTS_AS_LOAD = (
 )
 
 OVERLOAD_REMOVALS = {
-    "O1": (FLOOD, "costs more than the excess", (WaitingRoom.admit, "if line is not None:", "if False:")),
-    "O2": ("short_scans_beside_a_report", QUICK, (WaitingLine.lets_pass, "if self.stage.limit == inf", "if True")),
+    "O1": (FLOOD, "costs more than the excess", (WaitingRoom.admit, "if queue is not None:", "if False:")),
+    "O2": ("short_scans_beside_a_report", QUICK, (WaitQueue.lets_pass, "if self.stage.limit == inf", "if True")),
     "O2/hurried": (
         "quick_commits_beside_many_clients",
         "is refused",
-        (WaitingLine.add, "self._hurried[caller] = None", "pass"),
+        (WaitQueue.add, "self._hurried[caller] = None", "pass"),
     ),
-    "O3": ("quick_writes_beside_large_ones", LATE, (WaitingRoom.note_short_timeout, "if line is not None", "if False")),
+    "O3": (
+        "quick_writes_beside_large_ones",
+        LATE,
+        (WaitingRoom.note_short_timeout, "if queue is not None", "if False"),
+    ),
     "O4": (READS, LATE, (FrameConnection.collect, "rows_max = inf", "pass")),
-    "O5": (READS, "is refused", (WaitingLine._takes_late, "entry.needed_max_s", "inf")),
-    "O6": (SPARING, "must refuse", (WaitingLine._rank, "rank_of(request) if", "0.0 if")),
+    "O5": (READS, "is refused", (WaitQueue._takes_late, "entry.needed_max_s", "inf")),
+    "O6": (SPARING, "must refuse", (WaitQueue._rank, "rank_of(request) if", "0.0 if")),
     "O7": (SPARING, "must refuse", (Restraint.admits, "return ", "return True or ")),
     "O7/router": ("router_spares_an_overloaded_node", "must refuse", (Restraint.admits, "return ", "return True or ")),
     "O8": ("quick_calls_beside_commits_with_a_slow_node", QUICK, _COUNTS_AS_LOAD),
@@ -76,7 +80,7 @@ OVERLOAD_REMOVALS = {
     "O14": (
         "crowd_of_batches_on_a_slow_link",
         "A slow link ends calls",
-        (Window.try_enter, "if self.line or", "if False and"),
+        (Window.try_enter, "if self.queue or", "if False and"),
     ),
     "O14/nodes": (
         "crowd_waits_for_a_frozen_node_through_a_router",
@@ -84,7 +88,7 @@ OVERLOAD_REMOVALS = {
         (Windows.nodes_of, "return _nodes_of_keys(request.keys, view)", "return frozenset()"),
     ),
     "O14/many": (
-        "calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one",
+        "calls_for_many_nodes_share_a_queue_with_those_for_a_frozen_one",
         "A frozen node delays",
         (Windows.alternatives, "return [WindowName(", "return [name._replace(nodes='')] or [WindowName("),
     ),
@@ -152,7 +156,7 @@ OVERLOAD_REMOVALS = {
     "O17/cancelled": (
         "overload_of_batches_that_the_program_cancels",
         "more than the excess",
-        (QueuedCall._note_given_up, "in self._lines", "in ()"),
+        (QueuedCall._note_given_up, "in self._queues", "in ()"),
     ),
     "O17/over": (
         "one_cancelled_call_before_bursts_that_fit",
@@ -162,7 +166,7 @@ OVERLOAD_REMOVALS = {
     "O17/later": (
         "overload_of_a_key_whose_reads_are_quick",
         "long backlog",
-        (QueuedTransaction._lines_ahead, "if not (later", "if True or not (later"),
+        (QueuedTransaction._queues_ahead, "if not (later", "if True or not (later"),
     ),
     "O17/begun": (
         "crowd_of_jobs_with_several_calls_finishes",

@@ -188,7 +188,7 @@ def crowd_of_all_kinds_finishes():
 
 
 def _crowd_of_jobs(first_call):
-    """Their later calls meet a line whose oldest waiter is overdue. Some come from tasks of their own."""
+    """Their later calls meet a queue whose oldest waiter is overdue. Some come from tasks of their own."""
     s = Stage()
 
     async def program(db):
@@ -265,7 +265,7 @@ def crowd_starts_slowly_and_loses_its_connection():
 
 
 def program_blocks_its_loop_while_a_crowd_waits():
-    """The answers are in its sockets, so the line has not stood still."""
+    """The answers are in its sockets, so the queue has not stood still."""
     s = Stage()
 
     async def program(db):
@@ -593,7 +593,7 @@ def _crowd_for_a_frozen_node(*, direct, prompt_s):
         ended = await frozen
         errors = _errors(ended)
         expect(errors[OutcomeUnknown] < 50 < errors[DeadlineExceeded], f"Waiters are sent to a frozen node: {errors}")
-        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A line that stands still keeps its waiters.")
+        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A queue that stands still keeps its waiters.")
         expect(not errors.keys() & {Overloaded, TransactionConflict}, f"An outage has another error: {errors}")
 
     with network.without_slow_messages():
@@ -625,7 +625,7 @@ def puts_wait_for_a_frozen_node():
         _expect_prompt(healthy, 0.1, "A frozen node delays calls that do not need it")
         errors = _errors(ended := await frozen)
         expect(errors[OutcomeUnknown] < 50 < errors[DeadlineExceeded], f"Waiters are sent to a frozen node: {errors}")
-        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A line that stands still keeps its waiters.")
+        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A queue that stands still keeps its waiters.")
 
     with network.without_slow_messages():
         _in_client(s, program)
@@ -633,8 +633,8 @@ def puts_wait_for_a_frozen_node():
     return s.end()
 
 
-def calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one():
-    """The stage has only three nodes, so one counts as many. Those for `a` and `c` share the line "not b"."""
+def calls_for_many_nodes_share_a_queue_with_those_for_a_frozen_one():
+    """The stage has only three nodes, so one counts as many. Those for `a` and `c` share the queue "not b"."""
     s, windows.NODES_NAMED = Stage(), 0
 
     async def program(db):
@@ -670,7 +670,7 @@ def _crowd_for_an_unavailable_shard(call, **options):
             healthy = await _crowd(call(db, up, number) for number in range(5))
             _expect_prompt(healthy, 0.3, "An unavailable shard delays calls that do not need it")
         ended = await stuck
-        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.3, "A line that stands still keeps its waiters.")
+        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.3, "A queue that stands still keeps its waiters.")
         expect(_errors(ended).keys() == {ShardUnavailable}, f"An outage has another error: {_errors(ended)}")
         del ownership.serve
         machine.loop.call_soon(ownership.serve, shard.id, shard.epoch, tablet)
@@ -782,7 +782,7 @@ def crowd_on_two_keys_is_cancelled_after_a_second():
 
 
 def _crowd_of_transfers(function, *, calls, accounts, keys):
-    """The line of each key is short, but the keys of the calls form chains."""
+    """The queue of each key is short, but the keys of the calls form chains."""
     s = Stage()
     names = [(s.a, s.b, s.c)[number % 3] + b"%d" % number for number in range(accounts)]
 

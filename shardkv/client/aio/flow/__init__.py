@@ -1,9 +1,9 @@
 """Flow control of `AsyncClient`: a crowd of calls waits in the client, unsent, and not in a server.
 
-    window             limits the unanswered bytes of requests that are alike, and keeps the others in a line
+    window             limits the unanswered bytes of requests that are alike, and keeps the others in a queue
     windows            which window a request needs; the order of reservations that clash
     permit             a window's permission to send one request
-    task_age           which tasks a closed line refuses
+    task_age           which tasks a closed queue refuses
     queued_call, queued_requests, queued_transaction
                        the way of a batch, page, count or transaction through the windows
 

@@ -1,4 +1,4 @@
-"""`QueuedCall`: one call's way through the lines, until its next request has a permit.
+"""`QueuedCall`: one call's way through the queues, until its next request has a permit.
 
 Invariant: the timeout of a request begins when it has its permit.
 
@@ -35,8 +35,8 @@ class QueuedCall:
     _age: TaskAge
     """All three from its first request on."""
     _is_new = True
-    _lines: tuple[Window, ...] = ()
-    """The lines in which it has waited."""
+    _queues: tuple[Window, ...] = ()
+    """The queues in which it has waited."""
 
     def __init__(self, get_windows: Callable[[], Windows], timeout_s: float) -> None:
         self._get_windows: Callable[[], Windows] | None = get_windows
@@ -60,7 +60,7 @@ class QueuedCall:
         keys: Sequence[bytes],
         obstacle: Obstacle | None = None,
     ) -> Permit:
-        """Wait for a permit. If more is known by its turn, the request changes the line.
+        """Wait for a permit. If more is known by its turn, the request changes the queue.
 
         `keys`: those that may be locked. `obstacle`: what it is known to wait for.
         """
@@ -68,17 +68,17 @@ class QueuedCall:
         name = shared_name(kind, size_class, self._class, windows.nodes_of(request), obstacle)
         name, asked_at = self._narrow(name, request, keys), inf
         while True:
-            lines = tuple([self._open(each, cost) for each in windows.alternatives(name)])
+            queues = tuple([self._open(each, cost) for each in windows.alternatives(name)])
             if self._is_new:
                 self._is_new = False
-                if self._is_refused(self._lines_ahead(name, lines[0], keys)):
+                if self._is_refused(self._queues_ahead(name, queues[0], keys)):
                     await self._refuse()
-            for window in lines:
+            for window in queues:
                 if window.try_enter(cost):
                     return self._permit_in(name, window, cost, keys)
             windows.want_routes()
             asked_at = min(asked_at, now())
-            granted = await self._wait(name, lines, cost, asked_at)
+            granted = await self._wait(name, queues, cost, asked_at)
             better = name if name.nodes is not None else name._replace(nodes=windows.nodes_of(request))
             is_right = False
             try:
@@ -114,17 +114,17 @@ class QueuedCall:
 
     def _end(self, permit: Permit, error: BaseException | None) -> None:
         PERMIT.set(None)
-        if self._lines and isinstance(error, asyncio.CancelledError):
+        if self._queues and isinstance(error, asyncio.CancelledError):
             self._note_given_up()
         permit.end(error)
 
     # O16: the wait
 
-    async def _wait(self, name: WindowName, lines: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
+    async def _wait(self, name: WindowName, queues: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
         """Return the window in which it has got a permit. None: choose again."""
-        if lines[0] not in self._lines:
-            self._lines += lines[:1]
-        waiter = Waiter(cost, self._windows.tick(), lines)
+        if queues[0] not in self._queues:
+            self._queues += queues[:1]
+        waiter = Waiter(cost, self._windows.tick(), queues)
         try:
             turn = await self._start_wait(name, waiter.turn, asked_at)
         except asyncio.CancelledError, ShardKVError:
@@ -170,16 +170,16 @@ class QueuedCall:
 
     # O17: a lasting overload
 
-    def _lines_ahead(self, name: WindowName, window: Window, keys: Sequence[bytes]) -> list[Window]:
-        """Return the lines that a new call would have to pass."""
+    def _queues_ahead(self, name: WindowName, window: Window, keys: Sequence[bytes]) -> list[Window]:
+        """Return the queues that a new call would have to pass."""
         return [window]
 
-    def _is_refused(self, lines: list[Window]) -> bool:
-        """Return whether one of these lines is closed to the running task."""
-        for line in () if self._is_urgent else lines:
-            if line.refuses(self._age.began_at):
+    def _is_refused(self, queues: list[Window]) -> bool:
+        """Return whether one of these queues is closed to the running task."""
+        for queue in () if self._is_urgent else queues:
+            if queue.refuses(self._age.began_at):
                 # All keep shedding, or the backlog would move between them. They share the time that a call may wait.
-                shedding = {*lines[lines.index(line) :], *(other for other in lines if other.is_shedding)}
+                shedding = {*queues[queues.index(queue) :], *(other for other in queues if other.is_shedding)}
                 for other in shedding:
                     other.note_too_long((self._windows.queue_timeout_s or self._timeout_s) / len(shedding))
                 return True
@@ -195,8 +195,8 @@ class QueuedCall:
 
     def _note_given_up(self) -> None:
         start_over()
-        for line in self._lines:
-            line.note_too_long(now() - self._started.ended_at)
+        for queue in self._queues:
+            queue.note_too_long(now() - self._started.ended_at)
 
 
 def _overloaded(cause: str, hint: str) -> Overloaded:

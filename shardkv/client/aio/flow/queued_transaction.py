@@ -2,9 +2,9 @@
 
     a read, check or commit                            waits like a batch
     the check of a read that has waited for a key      is sent at once
-    a reservation of a key on which it has conflicted  waits in the line of that key
+    a reservation of a key on which it has conflicted  waits in the queue of that key
     any reservation                                    then waits for earlier ones that clash
-    a read of a key whose line has waiters             waits for the other such reads of its function, one at a time
+    a read of a key whose queue has waiters             waits for the other such reads of its function, one at a time
     a commit that has read and changed such a key      conflicts without being sent
     a commit that finds a key in use, in a crowd       is refused by its node, and moves to the window of that key
 
@@ -73,7 +73,7 @@ class QueuedTransaction(QueuedCall):
             self._note_wait(since, now())
             raise
         self._may_hold |= _is_reservation(request)
-        self._retries.is_in_crowd |= bool(self._lines or self._windows.waiting)
+        self._retries.is_in_crowd |= bool(self._queues or self._windows.waiting)
         self._has_shared_key = permit.name.obstacle is not None
         permit.mark(request)
         try:
@@ -89,8 +89,8 @@ class QueuedTransaction(QueuedCall):
                 raise
             if key is None and error.detail.get("is_brief"):
                 return await self._send_in_turn(request, timeout_s, (), obstacle)
-            if line := self._windows.by_name.get(self._line_of(obstacle)):
-                self._note_wait(permit.begins_at, line.moved_at)  # at the node, it has waited for calls of that line
+            if queue := self._windows.by_name.get(self._queue_of(obstacle)):
+                self._note_wait(permit.begins_at, queue.moved_at)  # at the node, it has waited for calls of that queue
             raise
         self._end(permit, None)
         self._note_wait(since, permit.begins_at)
@@ -100,7 +100,7 @@ class QueuedTransaction(QueuedCall):
         try:
             return await self._send(request, timeout_s)
         except asyncio.CancelledError:
-            if self._lines:
+            if self._queues:
                 self._note_given_up()
             raise
 
@@ -113,7 +113,7 @@ class QueuedTransaction(QueuedCall):
     # O18: busy keys
 
     async def _reserve(self, claim: ClaimRequest, timeout_s: float) -> Any:
-        """Only writers of a key take turns. The wait adds no age: one client's line would starve those of others."""
+        """Only writers of a key take turns. The wait adds no age: one client's queue would starve those of others."""
         claim.conflict_key, self._refused_key = claim.conflict_key or self._refused_key, None  # no node has seen that
         key = self._retries.obstacle.get("key")
         if self._may_hold:
@@ -123,11 +123,11 @@ class QueuedTransaction(QueuedCall):
         self._start()
         self._age.keep()
         key = next(filter(self._is_busy, claim.exclusive), key)
-        name, since = self._line_of(key), now()
-        line = self._windows.open(name, self._timeout_s, FIXED_PERMITS)
-        if not line.try_enter(1):
-            await self._wait(name, (line,), 1, since)
-        permit, self._may_hold = Permit(self._windows, name, line, 1), True
+        name, since = self._queue_of(key), now()
+        queue = self._windows.open(name, self._timeout_s, FIXED_PERMITS)
+        if not queue.try_enter(1):
+            await self._wait(name, (queue,), 1, since)
+        permit, self._may_hold = Permit(self._windows, name, queue, 1), True
         self._note_wait(since, now())
         outcome: BaseException | None = None
         try:
@@ -136,7 +136,7 @@ class QueuedTransaction(QueuedCall):
             outcome = DeadlineExceeded("") if isinstance(error, TransactionConflict) else error
             raise
         finally:
-            self._note_wait(since, line.moved_at)
+            self._note_wait(since, queue.moved_at)
             self._end(permit, outcome)
 
     # O19: many busy keys
@@ -148,7 +148,7 @@ class QueuedTransaction(QueuedCall):
         """
         with self._windows.reservations.join(self._class, claim) as position:
             if position.ahead:
-                name, since = self._line_of(self._retries.obstacle.get("key")), now()
+                name, since = self._queue_of(self._retries.obstacle.get("key")), now()
                 try:
                     await self._start_wait(name, position.wait(), since)
                 except asyncio.CancelledError, ShardKVError:
@@ -166,13 +166,13 @@ class QueuedTransaction(QueuedCall):
             position.moved_at = now()
             return answer
 
-    def _line_of(self, key: bytes | None) -> WindowName:
+    def _queue_of(self, key: bytes | None) -> WindowName:
         return WindowName(ClaimKind.RESERVATION, 0, self._class, frozenset(), key)
 
     def _is_busy(self, key: bytes) -> bool:
         """Return whether reservations of a key wait in this client."""
-        line = self._windows.by_name.get(self._line_of(key))
-        return line is not None and bool(line.line)
+        window = self._windows.by_name.get(self._queue_of(key))
+        return window is not None and bool(window.queue)
 
     def _narrow(self, name: WindowName, request: Message, keys: Sequence[bytes]) -> WindowName:
         """Raises TransactionConflict for a commit that would wait at the node for a reservation, and then conflict."""
@@ -200,34 +200,34 @@ class QueuedTransaction(QueuedCall):
         return self._conflict_in(name) or super()._stood_still(name, cause)
 
     def _conflict_in(self, name: WindowName, queue_timeout_s: float = 0) -> TransactionConflict | None:
-        """End a call that has waited in vain in a line of a busy key."""
+        """End a call that has waited in vain in a queue of a busy key."""
         if isinstance(name.obstacle, bytes) and name.kind in (_BUSY_READS, ClaimKind.RESERVATION):
             return self._retries.timed_out_on(name.obstacle, queue_timeout_s)
         return None
 
-    # O17: a new call is refused for the lines of its later requests too
+    # O17: a new call is refused for the queues of its later requests too
 
-    def _lines_ahead(self, name: WindowName, window: Window, keys: Sequence[bytes]) -> list[Window]:
+    def _queues_ahead(self, name: WindowName, window: Window, keys: Sequence[bytes]) -> list[Window]:
         self._first = name.nodes, keys
-        if not (later := self._windows.later_lines):
+        if not (later := self._windows.later_queues):
             return [window]
         origin = self._retries.origin
         return [window, *filter(None, (later.get((origin, start)) for start in (name.nodes, *keys)))]
 
-    async def _wait(self, name: WindowName, lines: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
+    async def _wait(self, name: WindowName, queues: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
         is_later = self._waited_until > -inf
-        if is_later and not self._foresee(name, lines[0]) and self._is_refused([lines[0]]):
+        if is_later and not self._foresee(name, queues[0]) and self._is_refused([queues[0]]):
             await self._refuse()
-        return await super()._wait(name, lines, cost, asked_at)
+        return await super()._wait(name, queues, cost, asked_at)
 
-    def _foresee(self, name: WindowName, line: Window) -> bool:
-        """Add a line to those that similar calls have ahead. False: most of them may never meet its obstacle."""
-        (nodes, keys), later = self._first, self._windows.later_lines
+    def _foresee(self, name: WindowName, queue: Window) -> bool:
+        """Add a queue to those that similar calls have ahead. False: most of them may never meet its obstacle."""
+        (nodes, keys), later = self._first, self._windows.later_queues
         if name.obstacle is not None and name.obstacle not in keys:
             return False
         start = self._retries.origin, name.obstacle or nodes
-        if (known := later.get(start)) is None or known.waiting_since >= line.waiting_since:
-            later[start] = line
+        if (known := later.get(start)) is None or known.waiting_since >= queue.waiting_since:
+            later[start] = queue
         return True
 
 

@@ -1,7 +1,7 @@
-"""`TaskAge`: since when a task has been making calls. A closed line refuses only the tasks that are younger (O17).
+"""`TaskAge`: since when a task has been making calls. A closed queue refuses only the tasks that are younger (O17).
 
 A job may continue in tasks of its own, as with `gather`, so those inherit its age. But a server's handlers are the
-tasks of one old task too. So once a task starts more while its earlier heirs still wait in a line, it has no further
+tasks of one old task too. So once a task starts more while its earlier heirs still wait in a queue, it has no further
 heirs.
 """
 
@@ -19,7 +19,7 @@ class Heirs(msgspec.Struct, eq=False, gc=False):
     """The tasks that have inherited the age of one task."""
 
     waiting: int = 0
-    """How many of their requests wait in a line."""
+    """How many of their requests wait in a queue."""
     tick: LoopTick | None = None
     """In which the last of them began."""
     are_complete: bool = False

@@ -1,4 +1,4 @@
-"""`Window`: limits the unanswered bytes of requests that are alike. The others wait in its line, in order, unsent.
+"""`Window`: limits the unanswered bytes of requests that are alike. The others wait in its queue, in order, unsent.
 
 OVERLOAD.md in shardkv/transport has the rules: O15 for its size, O16 for the end of a wait, and O17 for new calls.
 
@@ -19,7 +19,7 @@ DELAY_TARGET_S = 0.1
 DELAY_SHARE_MAX = 0.25
 """It shrinks even below its first size if an answer takes this share of a timeout."""
 SHEDDING_SHARE = 1 / 8
-"""Once a wait has proved too long, a line refuses new calls at this share of it. At N times its throughput, the last
+"""Once a wait has proved too long, a queue refuses new calls at this share of it. At N times its throughput, the last
 call that it admits waits N times as long as that."""
 
 
@@ -35,35 +35,35 @@ class LoopTick(msgspec.Struct, eq=False, gc=False):
 
 
 type Turn = Window | ShardKVError | None
-"""The end of a wait: the window that has a permit, the error that has stopped the line, or None after `dismiss`."""
+"""The end of a wait: the window that has a permit, the error that has stopped the queue, or None after `dismiss`."""
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """A request that stands in the lines of one or more full windows, and takes the first permit that it gets.
+    """A request that stands in the queues of one or more full windows, and takes the first permit that it gets.
 
     Await `turn`, and call `give_up` if that raises.
     """
 
     cost: int
     since: LoopTick
-    lines: "tuple[Window, ...]"  # noqa: UP037
+    queues: "tuple[Window, ...]"  # noqa: UP037
     turn: "asyncio.Future[Turn]" = msgspec.field(default_factory=asyncio.Future)  # noqa: UP037
 
     def __post_init__(self) -> None:
-        for window in self.lines:
-            window.line[self] = None
+        for window in self.queues:
+            window.queue[self] = None
 
     def end(self, turn: Turn) -> bool:
-        """Leave all lines. Returns whether its call was still waiting."""
-        for window in self.lines:
-            del window.line[self]
-        self.lines = ()
+        """Leave all queues. Returns whether its call was still waiting."""
+        for window in self.queues:
+            del window.queue[self]
+        self.queues = ()
         if is_waiting := not self.turn.done():
             self.turn.set_result(turn)
         return is_waiting
 
     def give_up(self) -> None:
-        """Leave all lines, and pass on a permit that has come too late."""
+        """Leave all queues, and pass on a permit that has come too late."""
         self.end(None)
         if not self.turn.cancelled() and isinstance(turn := self.turn.result(), Window):
             turn.leave(self.cost)
@@ -79,7 +79,7 @@ class Window:
         self._loop = asyncio.get_running_loop()
         self.load = 0
         """The cost of the requests that have a permit. The last one may exceed the size."""
-        self.line: OrderedDict[Waiter, None] = OrderedDict()
+        self.queue: OrderedDict[Waiter, None] = OrderedDict()
         self.moved_at = -inf
         """When it last got an answer, or a waiter passed its permit on."""
         self.used_at = self._loop.time()
@@ -96,7 +96,7 @@ class Window:
 
     def try_enter(self, cost: int) -> bool:
         """Take a permit, if there is room and no call waits."""
-        if self.line or self.load >= self._size:
+        if self.queue or self.load >= self._size:
             return False
         self.load += cost
         return True
@@ -110,19 +110,19 @@ class Window:
         """Return a permit, and give the room to the oldest waiters."""
         self.load -= cost
         self.used_at = self._loop.time()
-        while self.line and self.load < self._size and not self._loop.is_closed():
-            if (waiter := next(iter(self.line))).end(self):
+        while self.queue and self.load < self._size and not self._loop.is_closed():
+            if (waiter := next(iter(self.queue))).end(self):
                 self.load += waiter.cost
             self._waited_at = self.used_at
 
     def pass_on(self, cost: int) -> None:
-        """Return a permit that was not used. The line moves, although no answer has come."""
+        """Return a permit that was not used. The queue moves, although no answer has come."""
         self.moved_at = self._loop.time()
         self.leave(cost)
 
     def dismiss(self) -> None:
         """End all waits without a permit."""
-        for waiter in [*self.line]:
+        for waiter in [*self.queue]:
             waiter.end(None)
 
     # O15: the size
@@ -149,40 +149,40 @@ class Window:
         if self._adapts:
             self._size = max(1, self._size - cost // 2)
 
-    # O16: a line that stands still
+    # O16: a queue that stands still
 
     def note_failure(self, error: ShardKVError) -> None:
         """Report a request that has used up its timeout. The waiters that have seen no answer for half of it fail too.
 
-        Call this before `leave`. A waiter that also stands in other lines only leaves this one.
+        Call this before `leave`. A waiter that also stands in other queues only leaves this one.
         """
         moment = self._loop.time() - self._timeout_s / 2
         while self.moved_at <= moment and self.waiting_since <= moment:
-            waiter, _ = self.line.popitem(last=False)
-            waiter.lines = tuple(other for other in waiter.lines if other is not self)
-            if not waiter.lines:
+            waiter, _ = self.queue.popitem(last=False)
+            waiter.queues = tuple(other for other in waiter.queues if other is not self)
+            if not waiter.queues:
                 waiter.end(error)
 
     @property
     def waiting_since(self) -> float:
         """The start of the oldest wait. Infinite if there is none."""
-        return next(iter(self.line)).since.ended_at if self.line else inf
+        return next(iter(self.queue)).since.ended_at if self.queue else inf
 
     # O17: a lasting overload
 
     def refuses(self, began_at: float) -> bool:
         """Return whether to refuse a new call, of a task that made its first call at `began_at`.
 
-        A wait counts up to the last answer: a line that stands still is no sign of overload.
+        A wait counts up to the last answer: a queue that stands still is no sign of overload.
         """
-        if not (self.line or self.is_shedding):
+        if not (self.queue or self.is_shedding):
             return False
         self.used_at = self._loop.time()
-        keeps_up = not self.line and self.used_at > self._waited_at + self._patience_s / SHEDDING_SHARE
+        keeps_up = not self.queue and self.used_at > self._waited_at + self._patience_s / SHEDDING_SHARE
         if keeps_up or self.used_at > self._shedding_until:
             self._patience_s, self._shedding_until, self._closed_at = self._usual_patience_s, inf, inf
         is_overdue = self.moved_at - self.waiting_since > self._patience_s
-        if is_overdue != (self._closed_at < inf):  # the overload lasts for as long as the line keeps closing
+        if is_overdue != (self._closed_at < inf):  # the overload lasts for as long as the queue keeps closing
             self._closed_at = self.used_at if is_overdue else inf
             self.note_too_long(self._usual_patience_s)
         return is_overdue and began_at >= self._closed_at

@@ -70,8 +70,8 @@ class Windows:
         """For each kind of request: the first keys of the unanswered ones, with their numbers."""
         self.unavailable: set[int] = set()
         """The shards that have refused a request, and have not answered since."""
-        self.later_lines: dict[object, Window] = {}
-        """By function and first request: the longest line in which such transactions have waited later on."""
+        self.later_queues: dict[object, Window] = {}
+        """By function and first request: the longest queue in which such transactions have waited later on."""
         self.reservations = ReservationOrder()
         self.waiting = 0
         self.last_refused: Callable[[], object] | None = None
@@ -110,7 +110,7 @@ class Windows:
     def _sweep(self, at: float) -> None:
         self._swept_at = at
         self.by_name = {name: each for name, each in self.by_name.items() if each.load or each.used_at > at - IDLE_S}
-        self.later_lines = {start: each for start, each in self.later_lines.items() if each.load}
+        self.later_queues = {start: each for start, each in self.later_queues.items() if each.load}
         self.unavailable.intersection_update(name.obstacle for name in self.by_name)
 
     def on_routes(self) -> None:

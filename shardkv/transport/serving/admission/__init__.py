@@ -6,7 +6,7 @@ In the order in which a request meets them:
     frame_gate                        a large frame waits for memory before it is read
     open_requests, open_request       the slots and deadlines of one connection; one request, and how it waits
     load_limits                       the limits of the whole process; late frames and stalled peers
-    waiting_room, waiting_line        a request waits until it can start, or is refused before its deadline
+    waiting_room, wait_queue          a request waits until it can start, or is refused before its deadline
     stages                            how much work the service takes at a time
     waiting_calls                     watches, which wait on purpose
     reply_queue                       a large reply leaves piece by piece, or moves to a file

@@ -72,7 +72,7 @@ class OpenRequestOf[C: AdmittedConnection](msgspec.Struct, eq=False):
     """Whether it has left its slot to the next one."""
     is_waiting: bool = False
     is_on_trial: bool = False
-    """Whether it has passed its line in the waiting room, but may turn out to be a long call."""
+    """Whether it has passed its queue in the waiting room, but may turn out to be a long call."""
     timer: asyncio.TimerHandle | None = None
     """Ends its wait."""
 

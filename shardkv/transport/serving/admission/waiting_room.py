@@ -20,7 +20,7 @@ from shardkv.transport.loop import Alarm, tick_of
 from shardkv.transport.serving.admission.load_limits import overloaded
 from shardkv.transport.serving.admission.open_request import AdmittedConnection, OpenRequestOf
 from shardkv.transport.serving.admission.stages import Stage
-from shardkv.transport.serving.admission.waiting_line import HURRIED_BELOW_S, Caller, WaitingLine, caller_of, timeout_of
+from shardkv.transport.serving.admission.wait_queue import HURRIED_BELOW_S, Caller, WaitQueue, caller_of, timeout_of
 from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
 
@@ -60,10 +60,10 @@ class WaitingRoom[C: AdmittedConnection]:
         self._name = name
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
-        self._lines: dict[Stage, WaitingLine] = {}
-        self._by_work: dict[Work | None, WaitingLine] = {}
+        self._queues: dict[Stage, WaitQueue] = {}
+        self._by_work: dict[Work | None, WaitQueue] = {}
         self._allowances: dict[float, float] = {TURN_S: IDLE_ROWS, STAGED_TURN_S: IDLE_ROWS}
-        """By the length of a turn: the rows of each line that fit into it."""
+        """By the length of a turn: the rows of each queue that fit into it."""
         self._turned_at = self._scheduled_at = self._loop.time()
         self._was_behind = False
         """Whether the last turn had more requests than its allowance."""
@@ -82,8 +82,8 @@ class WaitingRoom[C: AdmittedConnection]:
     def set_stage(self, work: Work, stage: Stage) -> None:
         """Start the requests of one kind only while this stage has room. Call it before the server listens."""
         if work in self._by_work:
-            del self._lines[self._by_work[work].stage]
-        self._by_work[work] = self._lines[stage] = WaitingLine(stage, IDLE_ROWS)
+            del self._queues[self._by_work[work].stage]
+        self._by_work[work] = self._queues[stage] = WaitQueue(stage, IDLE_ROWS)
 
     @property
     def is_behind(self) -> bool:
@@ -102,9 +102,9 @@ class WaitingRoom[C: AdmittedConnection]:
             return
         if 0.8 * self._pace < pace and (pace > 1.25 * self._pace or now < self._hurried_at + 1):
             return
-        line = None if connection.has_priority else self._by_work.get(work_of(request))
+        queue = None if connection.has_priority else self._by_work.get(work_of(request))
         # The last step of a heavy caller's long call has little time left too.
-        if line is not None and not line.by_caller.get(caller_of(connection, request)):
+        if queue is not None and not queue.by_caller.get(caller_of(connection, request)):
             self._hurried_at = now
             self._set_pace(min(pace, self._pace))
 
@@ -114,7 +114,7 @@ class WaitingRoom[C: AdmittedConnection]:
         if not self.is_hurried:
             self._paced_at = self._loop.time()
         self._pace = pace
-        for stage in self._lines:
+        for stage in self._queues:
             stage.set_pace(pace)
         self._schedule_turn()
 
@@ -135,36 +135,36 @@ class WaitingRoom[C: AdmittedConnection]:
         admitted = []
         for opened in batch:
             connection, request = opened.connection, opened.request
-            line = None if connection.has_priority else self._by_work.get(work_of(request))
-            if line is not None:
+            queue = None if connection.has_priority else self._by_work.get(work_of(request))
+            if queue is not None:
                 rows = opened.rows
-                if line.by_caller or line.credit <= 0 or line.rows_left <= 0:
+                if queue.by_caller or queue.credit <= 0 or queue.rows_left <= 0:
                     caller = caller_of(connection, request)
-                    if not line.lets_pass(caller, opened, rows, now):
-                        self._add(line, caller, opened, rows)
+                    if not queue.lets_pass(caller, opened, rows, now):
+                        self._add(queue, caller, opened, rows)
                         continue
-                line.rows_left -= rows
-                line.credit -= line.stage.amount_of(rows)
+                queue.rows_left -= rows
+                queue.credit -= queue.stage.amount_of(rows)
             admitted.append(opened)
         return admitted
 
     def take_back(self, opened: OpenRequestOf[C], stage: Stage) -> None:
         """Keep a request that has had no effect, but turns out to need a full stage. The service gets it again."""
-        if stage not in self._lines:
-            self._lines[stage] = WaitingLine(stage, IDLE_ROWS)
+        if stage not in self._queues:
+            self._queues[stage] = WaitQueue(stage, IDLE_ROWS)
             stage.set_pace(self._pace)
-        self._add(self._lines[stage], caller_of(opened.connection, opened.request), opened, opened.rows)
+        self._add(self._queues[stage], caller_of(opened.connection, opened.request), opened, opened.rows)
 
-    def _add(self, line: WaitingLine, caller: Caller, opened: OpenRequestOf[C], rows: int) -> None:
+    def _add(self, queue: WaitQueue, caller: Caller, opened: OpenRequestOf[C], rows: int) -> None:
         if not opened.connection.peer_retries:  # it has sent no deadline: that is ours, and counts from the start
             opened.deadline = None
         opened.wait(None)
-        if not line.by_caller:
+        if not queue.by_caller:
             self.unchecked_rows = 0
-            line.choose_order(self._loop.time())
-            line.stage.on_room = self._schedule_turn
+            queue.choose_order(self._loop.time())
+            queue.stage.on_room = self._schedule_turn
             self._schedule_turn()
-        line.add(caller, opened, rows, self._loop.time())
+        queue.add(caller, opened, rows, self._loop.time())
         self._schedule_check(inf if opened.deadline is None else opened.deadline)
 
     def _schedule_turn(self) -> None:
@@ -180,23 +180,23 @@ class WaitingRoom[C: AdmittedConnection]:
             self._review_hurry(now)
         self._renew_allowance(now)
         batch: list[OpenRequestOf[C]] = []
-        for stage, line in [*self._lines.items()]:
-            line.renew_credit(now)
-            line.rows_left = self._allowances[_turn_s_of(stage)]
-            if line.by_caller:
-                self._take(line, now, batch)
-        self._was_behind = any(line.by_caller and line.credit > 0 for line in self._lines.values())
+        for stage, queue in [*self._queues.items()]:
+            queue.renew_credit(now)
+            queue.rows_left = self._allowances[_turn_s_of(stage)]
+            if queue.by_caller:
+                self._take(queue, now, batch)
+        self._was_behind = any(queue.by_caller and queue.credit > 0 for queue in self._queues.values())
         if batch:
             self._start(batch)
         self._is_turn_scheduled = False
         is_waiting = False
-        for stage, line in self._lines.items():
-            if line.by_caller:
+        for stage, queue in self._queues.items():
+            if queue.by_caller:
                 is_waiting = True
                 stage.note_room()  # after `start`, so that the tasks of this batch count in the next turn
             else:
                 stage.on_room = None
-        self._had_room_to_spare = not is_waiting and all(map(_has_room_to_spare, self._lines.values()))
+        self._had_room_to_spare = not is_waiting and all(map(_has_room_to_spare, self._queues.values()))
         if self._had_room_to_spare:
             self.unchecked_rows = IDLE_ROWS // 2
 
@@ -205,9 +205,9 @@ class WaitingRoom[C: AdmittedConnection]:
         elapsed_s, self._turned_at = now - self._turned_at, now
         is_busy = self._was_behind or self._tick.lag_s > TURN_S / 2 or now - self._scheduled_at > STAGED_TURN_S
         least_left = dict(self._allowances)
-        for stage, line in self._lines.items():
+        for stage, queue in self._queues.items():
             turn_s = _turn_s_of(stage)
-            least_left[turn_s] = min(least_left[turn_s], line.rows_left)
+            least_left[turn_s] = min(least_left[turn_s], queue.rows_left)
         for usual_s, allowed in self._allowances.items():
             used = allowed - max(0, least_left[usual_s])
             turn_s = TURN_S * self._pace if self.is_hurried else usual_s
@@ -218,22 +218,22 @@ class WaitingRoom[C: AdmittedConnection]:
                 rows = max(rows, min(allowed, IDLE_ROWS))
             self._allowances[usual_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
 
-    def _take(self, line: WaitingLine, now: float, batch: list[OpenRequestOf[C]]) -> None:
-        """Add the next requests of a line to `batch`."""
-        needed_s = self._needed_s(line)
+    def _take(self, queue: WaitQueue, now: float, batch: list[OpenRequestOf[C]]) -> None:
+        """Add the next requests of a queue to `batch`."""
+        needed_s = self._needed_s(queue)
         late: list[OpenRequestOf[C]] = []
-        while line.credit > 0 and line.rows_left > 0 and (found := line.pop(now, needed_s, late)):
+        while queue.credit > 0 and queue.rows_left > 0 and (found := queue.pop(now, needed_s, late)):
             opened, rows = found
             _end_wait(opened, now)
             batch.append(opened)
-            line.rows_left -= rows
-            line.credit -= line.stage.amount_of(rows)
+            queue.rows_left -= rows
+            queue.credit -= queue.stage.amount_of(rows)
         if late:
-            self._refuse(line, late)
+            self._refuse(queue, late)
 
-    def _needed_s(self, line: WaitingLine) -> float:
-        needed_s = 2 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
-        return needed_s if line.is_ranked else needed_s / 2  # the end of a burst may just fit
+    def _needed_s(self, queue: WaitQueue) -> float:
+        needed_s = 2 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * queue.stage.latency_s
+        return needed_s if queue.is_ranked else needed_s / 2  # the end of a burst may just fit
 
     def _schedule_check(self, deadline: float) -> None:
         now = self._loop.time()
@@ -242,27 +242,27 @@ class WaitingRoom[C: AdmittedConnection]:
     def _check(self) -> None:
         """Refuse the requests that can no longer finish in time."""
         now = self._loop.time()
-        for line in [line for line in self._lines.values() if line.by_caller]:
+        for queue in [queue for queue in self._queues.values() if queue.by_caller]:
             late: list[OpenRequestOf[C]] = []
-            self._schedule_check(line.remove_late(now, self._needed_s(line), late))
+            self._schedule_check(queue.remove_late(now, self._needed_s(queue), late))
             if late:
-                self._refuse(line, late)
+                self._refuse(queue, late)
             self._schedule_turn()  # a stage need not report each way in which it gets room
 
-    def _refuse(self, line: WaitingLine, late: list[OpenRequestOf[C]]) -> None:
-        stage = line.stage.name
+    def _refuse(self, queue: WaitQueue, late: list[OpenRequestOf[C]]) -> None:
+        stage = queue.stage.name
         message = f"{self._name()} has more {stage} than it can finish in time, so it did not start this request."
         refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
         refusal.detail["behind"] = stage
-        if line.is_ranked and line in self._by_work.values():  # the other lines concern only some shards or rows
+        if queue.is_ranked and queue in self._by_work.values():  # the other queues concern only some shards or rows
             refusal.detail["lasting"] = True
         self._refused[stage] += len(late)
         for opened in late:
             opened.fail(refusal)
 
 
-def _has_room_to_spare(line: WaitingLine) -> bool:
-    return line.rows_left >= IDLE_ROWS and 2 * line.credit >= line.stage.limit
+def _has_room_to_spare(queue: WaitQueue) -> bool:
+    return queue.rows_left >= IDLE_ROWS and 2 * queue.credit >= queue.stage.limit
 
 
 def _turn_s_of(stage: Stage) -> float:

@@ -45,59 +45,59 @@ def new_window(size=1, patience_s=NEVER_S):
     return Window(size, NEVER_S, patience_s, adapts=True)
 
 
-def wait_in(*lines, waited_s=0):
-    return Waiter(1, LoopTick(window.now() - waited_s), lines)
+def wait_in(*limiters, waited_s=0):
+    return Waiter(1, LoopTick(window.now() - waited_s), limiters)
 
 
 async def test_waiters_go_oldest_first_and_no_request_passes_them():
-    line = new_window()
-    assert line.try_enter(1)
-    waiters = [wait_in(line).turn for _ in range(3)]
+    limiter = new_window()
+    assert limiter.try_enter(1)
+    waiters = [wait_in(limiter).turn for _ in range(3)]
     for number, waiter in enumerate(waiters):
-        line.leave(1)
-        assert not line.try_enter(1) and await waiter
+        limiter.leave(1)
+        assert not limiter.try_enter(1) and await waiter
         assert not any(later.done() for later in waiters[number + 1 :])
 
 
 @pytest.mark.parametrize(("took_s", "permits"), [(0.01, 16), (0.2, 10)])
 async def test_the_size_follows_the_time_of_the_answers(took_s, permits):
-    line = new_window(8 * 100)
-    while line.try_enter(100):
+    limiter = new_window(8 * 100)
+    while limiter.try_enter(100):
         pass
     for _ in range(4):
-        line.note_answer(100, 0.01)
+        limiter.note_answer(100, 0.01)
     for _ in range(4):
-        line.note_answer(100, took_s)
-    assert line._size // 100 == permits
+        limiter.note_answer(100, took_s)
+    assert limiter._size // 100 == permits
 
 
-async def test_a_line_refuses_only_new_tasks_and_only_while_it_moves_with_an_overdue_waiter():
-    line, before = new_window(patience_s=5), window.now() - 1
-    line.try_enter(1)
-    overdue = wait_in(line, waited_s=6).turn
-    assert not line.refuses(inf)
-    line.note_answer(0, 0)
-    assert line.refuses(inf) and not line.refuses(before)
-    line.leave(1)
-    assert await overdue and not line.refuses(inf)
+async def test_a_queue_refuses_only_new_tasks_and_only_while_it_moves_with_an_overdue_waiter():
+    limiter, before = new_window(patience_s=5), window.now() - 1
+    limiter.try_enter(1)
+    overdue = wait_in(limiter, waited_s=6).turn
+    assert not limiter.refuses(inf)
+    limiter.note_answer(0, 0)
+    assert limiter.refuses(inf) and not limiter.refuses(before)
+    limiter.leave(1)
+    assert await overdue and not limiter.refuses(inf)
 
 
 @pytest.mark.parametrize("has_permit", [False, True])
 async def test_a_cancelled_waiter_passes_its_permit_on(has_permit):
-    line = new_window()
-    line.try_enter(1)
-    first, second = wait_in(line), wait_in(line)
+    limiter = new_window()
+    limiter.try_enter(1)
+    first, second = wait_in(limiter), wait_in(limiter)
     if not has_permit:
         first.turn.cancel()
-    line.leave(1)
+    limiter.leave(1)
     first.give_up()
-    assert second.turn.result() is line and line.load == 1 and not line.line
+    assert second.turn.result() is limiter and limiter.load == 1 and not limiter.queue
 
 
-async def test_a_waiter_in_several_lines_takes_one_permit_and_fails_only_with_its_last_line():
-    stuck, moving = lines = [Window(1, 0, NEVER_S, adapts=True) for _ in range(2)]
-    assert all(line.try_enter(1) for line in lines)
-    first, second = (wait_in(*lines, waited_s=1).turn for _ in range(2))
+async def test_a_waiter_in_several_queues_takes_one_permit_and_fails_only_with_its_last_queue():
+    stuck, moving = limiters = [Window(1, 0, NEVER_S, adapts=True) for _ in range(2)]
+    assert all(limiter.try_enter(1) for limiter in limiters)
+    first, second = (wait_in(*limiters, waited_s=1).turn for _ in range(2))
     stuck.note_failure(DeadlineExceeded(""))
     stuck.leave(1)
     moving.leave(1)
@@ -150,9 +150,9 @@ CALLS = {
 async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
     """After `queue_timeout`, or when the requests ahead of it have failed."""
 
-    def refuse_permit(line, cost):
+    def refuse_permit(limiter, cost):
         if error is DeadlineExceeded:
-            asyncio.get_running_loop().call_later(0.02, line.note_failure, OutcomeUnknown(""))
+            asyncio.get_running_loop().call_later(0.02, limiter.note_failure, OutcomeUnknown(""))
         return False
 
     monkeypatch.setattr(Window, "try_enter", refuse_permit)
@@ -274,8 +274,8 @@ async def test_a_put_that_gets_no_permit_has_no_effect(db, monkeypatch, error):
             put = asyncio.ensure_future(db.put("key", ""))
             await asyncio.sleep(0)
             if error is DeadlineExceeded:
-                (line,) = (each for each in db._transport.windows.by_name.values() if each.line)
-                next(iter(line.line)).end(OutcomeUnknown(""))
+                (limiter,) = (each for each in db._transport.windows.by_name.values() if each.queue)
+                next(iter(limiter.queue)).end(OutcomeUnknown(""))
             with pytest.raises(error, match="had no effect"):
                 await put
         assert await db.get("key") is None

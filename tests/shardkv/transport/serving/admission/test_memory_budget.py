@@ -196,7 +196,7 @@ async def test_a_small_call_passes_large_ones_that_wait():
 
 async def test_requests_in_the_waiting_room_leave_their_slots(monkeypatch):
     monkeypatch.setattr("shardkv.transport.serving.frame_connection.STALL_S", 60)
-    monkeypatch.setattr("shardkv.transport.serving.admission.waiting_line.PASSING_MAX", 0)
+    monkeypatch.setattr("shardkv.transport.serving.admission.wait_queue.PASSING_MAX", 0)
     async with serving(1, requests_in_flight_max=4) as (server, client):
         server.room.set_stage("reads", Stage("reads", 0))
         client.send(*(read(number, b"1") for number in range(1, 30)), call(Op.PING, request_id=99))

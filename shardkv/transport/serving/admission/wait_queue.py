@@ -1,4 +1,4 @@
-"""`WaitingLine`: the requests that wait for one stage, their order, and when each is refused. Time is an argument.
+"""`WaitQueue`: the requests that wait for one stage, their order, and when each is refused. Time is an argument.
 
 Callers take turns, so a light one passes a heavy one. The short requests of a client count as a caller of their own.
 The requests of one caller start in the order of their deadlines, and wait for as long as they can still finish. So a
@@ -8,7 +8,7 @@ Under a lasting overload that order is the worst: each request would start just 
 would refuse another part of a call that needs them all. So while much is refused, requests are *ranked* by their
 deadline on the sender's clock, which all parts of a call share. Those with a good rank then hardly wait on any node.
 
-A turn is no help while long work fills the stage. So a few small requests of callers with nothing in the line *pass*
+A turn is no help while long work fills the stage. So a few small requests of callers with nothing in the queue *pass*
 it, and start beyond the stage's limit. And a round of many callers may take longer than a short timeout. So the first
 request of a *hurried* caller goes ahead of its turn, unless it is large. At most half of the rows go out of turn.
 """
@@ -30,7 +30,7 @@ RANKED_FROM_SHARE = 0.25
 HALF_LIFE_S = 1.0
 """Of the recent requests."""
 PASSING_MAX = 128
-"""Of the unanswered requests that have passed a line. In a stage of rows, they also add at most half of its limit."""
+"""Of the unanswered requests that have passed a queue. In a stage of rows, they also add at most half of its limit."""
 PASSING_SHORT_MAX = 8
 PASSING_LONG_MAX = 2
 """The same for one caller. A call of unknown length may waste a step."""
@@ -55,7 +55,7 @@ class _Entry(NamedTuple):
     arrival: int
     rows: int
     needed_max_s: float
-    """The line's estimate of the time that a request needs is for its slowest work, so each has a bound of its own."""
+    """The queue's estimate of the time that a request needs is for its slowest work, so each has a bound of its own."""
     opened: OpenRequestOf[Any]
 
 
@@ -68,7 +68,7 @@ def timeout_of(request: Request) -> float:
     return inf if request.deadline_ms is None else request.deadline_ms / 1000
 
 
-class WaitingLine:
+class WaitQueue:
     """The waiting requests for `stage`."""
 
     def __init__(self, stage: Stage, rows_left: float) -> None:
@@ -126,7 +126,7 @@ class WaitingLine:
         self._passed_rows = sum(sum(own.values()) for own in self._passing.values())
 
     def renew_credit(self, now: float) -> None:
-        """Measure the stage. The requests that have passed do not count, or many of them would starve the line."""
+        """Measure the stage. The requests that have passed do not count, or many of them would starve the queue."""
         if self._passing:
             self._count_passed(now)
         passed = self._passed_rows if self.stage.in_rows else self._passed
