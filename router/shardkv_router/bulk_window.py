@@ -7,7 +7,7 @@ Invariant: writes that wait on the node, for a lock or a slow replica, hold the 
 """
 
 from shardkv.limits import Limits
-from shardkv.transport.serving.admission.turns import Turns
+from shardkv.transport.serving.admission.fair_queue import FairQueue
 
 WINDOW_DIVISOR = 4
 """The window is this fraction (1/4) of the limits of a connection. By default that is two full groups of the node, so
@@ -22,7 +22,7 @@ class BulkWindow[T]:
     """Add writes to `waiting`, with their size in bytes. Send those that `release` returns, and report their frames."""
 
     def __init__(self, limits: Limits) -> None:
-        self.waiting = Turns[T]()
+        self.waiting = FairQueue[T]()
         self._bytes_max = self._full_bytes = limits.bytes_in_flight_max // WINDOW_DIVISOR
         self._frames_max = limits.requests_in_flight_max // WINDOW_DIVISOR
         self._sent: dict[object, int] = {}

@@ -21,9 +21,9 @@ from time import monotonic
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError, TryAgain
 from shardkv.limits import Limits
 from shardkv.transport.loop import Alarm
+from shardkv.transport.serving.admission.fair_queue import FairQueue
 from shardkv.transport.serving.admission.load_limits import overloaded
 from shardkv.transport.serving.admission.stages import ROW_BYTES
-from shardkv.transport.serving.admission.turns import Turns
 from shardkv_node.writes.queued_write import QueuedWrite
 
 WRITE_BYTES = 512
@@ -83,7 +83,7 @@ class WriteQueue:
         self._loop = asyncio.get_running_loop()
         self._items: deque[QueuedWrite | _Barrier] = deque()
         """The ordinary writes and the barriers."""
-        self.bulk = Turns[QueuedWrite]()
+        self.bulk = FairQueue[QueuedWrite]()
         """The writes of bulk callers. Only this class changes it."""
         self._bulk_bytes = 0
         self._shared_until = 0.0

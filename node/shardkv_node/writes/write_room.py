@@ -117,15 +117,15 @@ class WriteRoom:
             connection, allotment = write.opened.connection, write.allotment
             if connection.closed:
                 self._remove(write)
-            elif not allotment.on_turn and self._may_return(write):
-                allotment.pool.wait(allotment, len(write.values), connection, partial(self._on_turn, write))
+            elif not allotment.on_invited and self._may_return(write):
+                allotment.pool.wait(allotment, len(write.values), connection, partial(self._on_invited, write))
         self._schedule_review()
 
     def _may_return(self, write: _SpilledWrite) -> bool:
         is_next = write is next(iter(self._spilled)) and write.allotment.pool.fits_aside(len(write.values))
         return is_next or not self._obstacle_of(write.opened.connection, write.frame)
 
-    def _on_turn(self, write: _SpilledWrite) -> None:
+    def _on_invited(self, write: _SpilledWrite) -> None:
         write.allotment.release()
         if not self._may_return(write):
             return

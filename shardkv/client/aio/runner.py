@@ -93,7 +93,7 @@ class AsyncRunner:
         else:  # asyncio only
             cost, queued = 0, QueuedRequests(self._transport.running_windows, timeout_s)  # asyncio only
             try:  # asyncio only
-                queued.use(await queued.turn(call), call)  # asyncio only
+                queued.use(await queued.acquire(call), call)  # asyncio only
             except ShardKVError as error:  # asyncio only
                 call.abort(error.with_traceback(None))  # asyncio only
             if call.error is not None:  # asyncio only

@@ -41,7 +41,7 @@ class AsyncWatch[Key, Value](WatchState):
         plan = self._plan
         self._transport.watches.add(self)
         try:
-            async with QueuedWatch(self._transport.running_windows, timeout_s).turn(*plan.first_span) as permit:
+            async with QueuedWatch(self._transport.running_windows, timeout_s).acquire(*plan.first_span) as permit:
                 deadline = permit.begins_at + timeout_s
                 self._channel = await self._transport.watch_channel(timeout_s, deadline)
                 await self._wait(deadline, lambda: plan.has_started or bool(plan.missing))

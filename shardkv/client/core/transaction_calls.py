@@ -86,7 +86,7 @@ class ClaimCall(_EndsWithConflict):
 
 
 class AttemptReadCall(ReadCall):
-    """A read of a transaction. It has had its turn in the asyncio client, unlike a plain read of one key."""
+    """A read of a transaction. It has a permit already in the asyncio client, unlike a plain read of one key."""
 
 
 class CommitCall(_EndsWithConflict, WriteCall):

@@ -60,7 +60,7 @@ class QueuedCall:
         keys: Sequence[bytes],
         obstacle: Obstacle | None = None,
     ) -> Permit:
-        """Wait for a permit. If more is known by its turn, the request changes the queue.
+        """Wait for a permit. If more is known by then, the request changes the queue.
 
         `keys`: those that may be locked. `obstacle`: what it is known to wait for.
         """
@@ -126,17 +126,17 @@ class QueuedCall:
             self._queues += queues[:1]
         waiter = Waiter(cost, self._windows.tick(), queues)
         try:
-            turn = await self._start_wait(name, waiter.turn, asked_at)
+            result = await self._start_wait(name, waiter.ended, asked_at)
         except asyncio.CancelledError, ShardKVError:
             waiter.give_up()
             self._note_given_up()
             raise
         finally:
             self._count_waiting(-1)
-        if isinstance(turn, ShardKVError):
+        if isinstance(result, ShardKVError):
             self._age.keep()
-            raise self._stood_still(name, turn)
-        return turn
+            raise self._stood_still(name, result)
+        return result
 
     def _start_wait[Result](self, name: WindowName, wait: Awaitable[Result], asked_at: float) -> Awaitable[Result]:
         """Count the call as waiting, and return `wait`, limited to `queue_timeout` after `asked_at`."""

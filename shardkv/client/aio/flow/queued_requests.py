@@ -30,7 +30,7 @@ HOLDER_PERMITS = 4096
 class QueuedRequests(QueuedCall):
     """Call `wait` before each exchange, `note_exchanged` after it, and `leave` at the end.
 
-    For the first exchange, `use(await turn(call), call)` can replace `wait`, and needs no `Attempts`.
+    For the first exchange, `use(await acquire(call), call)` can replace `wait`, and needs no `Attempts`.
     """
 
     _permit: Permit | None = None
@@ -52,7 +52,7 @@ class QueuedRequests(QueuedCall):
     async def wait(self, attempts: Attempts) -> None:
         """Wait for a permit for the next calls, or fail them. A retry keeps its permit, unless it has an obstacle."""
         calls = attempts.next_calls
-        if not calls or isinstance(calls[0], ClaimCall):  # `QueuedTransaction` has given that its turn
+        if not calls or isinstance(calls[0], ClaimCall):  # `QueuedTransaction` has given it a permit
             return
         obstacle = obstacle_in(calls[0].error)
         if obstacle is not None and (permit := PERMIT.get()) and permit.is_brief:  # also that of a transaction
@@ -62,13 +62,13 @@ class QueuedRequests(QueuedCall):
             return
         since = now()
         try:
-            self.use(await self.turn(*calls, obstacle=obstacle), *calls)
+            self.use(await self.acquire(*calls, obstacle=obstacle), *calls)
         except ShardKVError as error:
             attempts.abort(error.with_traceback(None))  # a cycle would keep its rows until the next collection
         else:
             attempts.deadline += now() - since
 
-    def turn(self, call: ClientCall, *others: ClientCall, obstacle: Obstacle | None = None) -> Awaitable[Permit]:
+    def acquire(self, call: ClientCall, *others: ClientCall, obstacle: Obstacle | None = None) -> Awaitable[Permit]:
         """Wait for one permit for these calls. Raises ShardKVError if they get none."""
         request = _request_of(call)
         kind = call.op.name if type(call) is ClientCall else type(call)
@@ -123,7 +123,7 @@ class QueuedWatch(QueuedCall):
     _is_new = False
 
     @asynccontextmanager
-    async def turn(self, start: bytes, stop: bytes | None) -> AsyncIterator[Permit]:
+    async def acquire(self, start: bytes, stop: bytes | None) -> AsyncIterator[Permit]:
         """Wait for a permit for a watch of these keys, and keep it during the block."""
         alike = Read(0, 0, 0, None, [start]) if is_one_key(start, stop) else Count(start, stop)
         permit = await self._take(QueuedWatch, alike, REQUEST_BYTES, type(alike), ())

@@ -1,4 +1,4 @@
-"""`QueuedTransaction`: sends the requests of one transaction, each when it is its turn (O14, O18, O19).
+"""`QueuedTransaction`: sends the requests of one transaction, each once it has a permit (O14, O18, O19).
 
     a read, check or commit                            waits like a batch
     the check of a read that has waited for a key      is sent at once
@@ -60,9 +60,9 @@ class QueuedTransaction(QueuedCall):
         if self._may_hold or type(request) not in _QUEUED or (is_check and self._has_shared_key):
             return await self._send_at_once(request, timeout_s)
         keys = request.keys[:FIRST_KEYS_MAX] if type(request) is Read or type(request) is Write else ()
-        return await self._send_in_turn(request, timeout_s, keys)
+        return await self._send_with_permit(request, timeout_s, keys)
 
-    async def _send_in_turn(
+    async def _send_with_permit(
         self, request: Message, timeout_s: float, keys: Sequence[bytes], key: bytes | None = None
     ) -> Any:
         """`key`: a key for which the request is known to wait."""
@@ -88,7 +88,7 @@ class QueuedTransaction(QueuedCall):
             if not isinstance(error, ShardKVError) or not isinstance(obstacle := error.detail.get("key"), bytes):
                 raise
             if key is None and error.detail.get("is_brief"):
-                return await self._send_in_turn(request, timeout_s, (), obstacle)
+                return await self._send_with_permit(request, timeout_s, (), obstacle)
             if queue := self._windows.by_name.get(self._queue_of(obstacle)):
                 self._note_wait(permit.begins_at, queue.moved_at)  # at the node, it has waited for calls of that queue
             raise
@@ -119,7 +119,7 @@ class QueuedTransaction(QueuedCall):
         if self._may_hold:
             return await self._send_at_once(claim, timeout_s)
         if key not in claim.exclusive:
-            return await self._send_in_turn(claim, timeout_s, () if key is None else (key,), key)
+            return await self._send_with_permit(claim, timeout_s, () if key is None else (key,), key)
         self._start()
         self._age.keep()
         key = next(filter(self._is_busy, claim.exclusive), key)

@@ -34,39 +34,39 @@ class LoopTick(msgspec.Struct, eq=False, gc=False):
     ended_at: float = inf
 
 
-type Turn = Window | ShardKVError | None
+type WaitResult = Window | ShardKVError | None
 """The end of a wait: the window that has a permit, the error that has stopped the queue, or None after `dismiss`."""
 
 
 class Waiter(msgspec.Struct, eq=False):
     """A request that stands in the queues of one or more full windows, and takes the first permit that it gets.
 
-    Await `turn`, and call `give_up` if that raises.
+    Await `ended`, and call `give_up` if that raises.
     """
 
     cost: int
     since: LoopTick
     queues: "tuple[Window, ...]"  # noqa: UP037
-    turn: "asyncio.Future[Turn]" = msgspec.field(default_factory=asyncio.Future)  # noqa: UP037
+    ended: "asyncio.Future[WaitResult]" = msgspec.field(default_factory=asyncio.Future)  # noqa: UP037
 
     def __post_init__(self) -> None:
         for window in self.queues:
             window.queue[self] = None
 
-    def end(self, turn: Turn) -> bool:
+    def end(self, result: WaitResult) -> bool:
         """Leave all queues. Returns whether its call was still waiting."""
         for window in self.queues:
             del window.queue[self]
         self.queues = ()
-        if is_waiting := not self.turn.done():
-            self.turn.set_result(turn)
+        if is_waiting := not self.ended.done():
+            self.ended.set_result(result)
         return is_waiting
 
     def give_up(self) -> None:
         """Leave all queues, and pass on a permit that has come too late."""
         self.end(None)
-        if not self.turn.cancelled() and isinstance(turn := self.turn.result(), Window):
-            turn.leave(self.cost)
+        if not self.ended.cancelled() and isinstance(window := self.ended.result(), Window):
+            window.leave(self.cost)
 
 
 class Window:

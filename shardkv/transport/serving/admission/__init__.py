@@ -14,7 +14,7 @@ In the order in which a request meets them:
 They share:
 
     memory_budget, connection_memory  the memory for large requests and replies, and one connection's part of it
-    turns                             the order in which callers are served
+    fair_queue                        the order in which callers are served
 
 Invariant: nothing here imports the server. A connection is known only by the protocols `AdmittedConnection`,
 `MemoryUser` and `GatedConnection`.

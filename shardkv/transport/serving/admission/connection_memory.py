@@ -87,10 +87,10 @@ class ConnectionMemory:
         `is_on_its_way`: another process has built the reply, so it goes before the calls that wait.
         """
         allotment = self._reply_of(request_id)
-        had_turn = allotment.has_turn
-        allotment.has_turn = had_turn or is_on_its_way
+        went_first = allotment.goes_first
+        allotment.goes_first = went_first or is_on_its_way
         if not allotment.take(size):
-            allotment.has_turn = had_turn
+            allotment.goes_first = went_first
             return False
         if request_id not in self.replies:
             allotment.release()
@@ -114,7 +114,7 @@ class ConnectionMemory:
         request: Request,
         deadline: float | None,
         size: int,
-        on_turn: Callable[[], None],
+        on_invited: Callable[[], None],
         refuse: Callable[[Overloaded], None],
     ) -> None:
         """Let a request wait for room for its reply. Neither callback runs once it is answered."""
@@ -125,7 +125,7 @@ class ConnectionMemory:
         if not connection.peer_retries:
             connection.set_deadline(request, None)
             deadline = None
-        self.reply_pool.wait(allotment, size, (connection, request.ctx), on_turn)
+        self.reply_pool.wait(allotment, size, (connection, request.ctx), on_invited)
         self.refuse_before(deadline, allotment, refuse)
 
     def refuse_before(self, deadline: float | None, allotment: Allotment, refuse: Callable[[Overloaded], None]) -> None:

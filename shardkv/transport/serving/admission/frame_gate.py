@@ -89,14 +89,14 @@ class FrameGate:
         if frame is None:
             return True
         allotment, memory = frame.allotment, self._connection.memory
-        if not allotment.on_turn and allotment.take(length):
+        if not allotment.on_invited and allotment.take(length):
             self._end_pause()
             self._register(frame)
             memory.arriving, self._arriving = allotment, frame
             return True
-        if not allotment.on_turn:
-            self._pool.wait(allotment, length, self._connection, partial(self._on_turn, frame))
-        is_soon = allotment.has_turn or (not self.skipped and len(self._pool.waiting) <= PAUSED_MAX)
+        if not allotment.on_invited:
+            self._pool.wait(allotment, length, self._connection, partial(self._on_invited, frame))
+        is_soon = allotment.goes_first or (not self.skipped and len(self._pool.waiting) <= PAUSED_MAX)
         if self.paused is None and is_soon and self._is_client:  # behind the frame of a router are other callers
             self.paused = frame
             self._pause_timer = self._pool.loop.call_later(PAUSE_S, self._on_paused)
@@ -159,7 +159,7 @@ class FrameGate:
         deadline = self._pool.loop.time() if is_flood else frame.deadline
         self._connection.memory.refuse_before(deadline, frame.allotment, partial(self._refuse, frame))
 
-    def _on_turn(self, frame: _WaitingFrame) -> None:
+    def _on_invited(self, frame: _WaitingFrame) -> None:
         if frame is self.paused:
             self._connection.continue_frame()
             return

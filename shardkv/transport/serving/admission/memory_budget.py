@@ -20,7 +20,7 @@ from math import inf
 from typing import Protocol
 
 from shardkv.base.spill import SpillSpace
-from shardkv.transport.serving.admission.turns import Turns
+from shardkv.transport.serving.admission.fair_queue import FairQueue
 
 UNLIMITED_BYTES = 1 << 60
 POOL_DIVISOR = 4
@@ -62,11 +62,11 @@ class Allotment:
     """The memory of one request or reply, or its place among those that wait."""
 
     __slots__ = (
-        "has_turn",
+        "goes_first",
         "is_aside",
         "kept_until",
         "moved_bytes",
-        "on_turn",
+        "on_invited",
         "owner",
         "pool",
         "size",
@@ -80,9 +80,9 @@ class Allotment:
         self.kept_until: float | None = None
         """If set, it outlasts the connection of its owner up to this time."""
         self.size = 0
-        self.has_turn = False
+        self.goes_first = False
         """Whether it goes before those that wait: it was invited, or has got room already."""
-        self.on_turn: list[Callable[[], None]] = []
+        self.on_invited: list[Callable[[], None]] = []
         """Not empty while it waits."""
         self.timer: asyncio.TimerHandle | None = None
         """Its owner may set this. It is cancelled when the wait ends."""
@@ -98,9 +98,9 @@ class Allotment:
             if not self.pool.has_room_for(self):
                 return False
             self.pool.resize(self, size)
-        self.has_turn = True
-        for on_turn in self.pool.end_wait(self):
-            self.pool.loop.call_soon(on_turn)
+        self.goes_first = True
+        for on_invited in self.pool.end_wait(self):
+            self.pool.loop.call_soon(on_invited)
         return True
 
     def release(self) -> None:
@@ -131,7 +131,7 @@ class MemoryPool:
         """The owners whose allotments shrink without an event."""
         self._holders: dict[Allotment, None] = {}
         self._aside_bytes = 0
-        self._turns = Turns[Allotment]()
+        self._fair_queue = FairQueue[Allotment]()
         self._invited: dict[Allotment, tuple[int, float]] = {}
         """Each with its size, and the time until which that is kept."""
         self._invited_bytes = 0
@@ -144,7 +144,7 @@ class MemoryPool:
     def has_room_for(self, allotment: Allotment) -> bool:
         if self.is_short and self.loop.time() > self._measured_at:
             self._measure()
-        if not allotment.has_turn:
+        if not allotment.goes_first:
             return not self.is_short
         own_bytes = 0 if allotment.is_aside else allotment.size
         return self.used_bytes - self._aside_bytes - own_bytes < self.limit
@@ -164,22 +164,22 @@ class MemoryPool:
             allotment.moved_bytes, allotment.slow_reviews = None, 0
         self._update()
 
-    def wait(self, allotment: Allotment, size: int, caller: Hashable, on_turn: Callable[[], None]) -> None:
-        """Release an allotment that found no room, and call `on_turn` when it should ask again."""
-        if not allotment.on_turn:
-            if allotment.has_turn:
-                self._turns.add(allotment, 1, allotment)
+    def wait(self, allotment: Allotment, size: int, caller: Hashable, on_invited: Callable[[], None]) -> None:
+        """Release an allotment that found no room, and call `on_invited` when it should ask again."""
+        if not allotment.on_invited:
+            if allotment.goes_first:
+                self._fair_queue.add(allotment, 1, allotment)
             else:
-                self._turns.add(caller, size, allotment)
+                self._fair_queue.add(caller, size, allotment)
             allotment.release()
             self.waiting[allotment] = size
             self.waits += not self.is_capped
-        allotment.on_turn.append(on_turn)
+        allotment.on_invited.append(on_invited)
         self._update()
 
     def end_wait(self, allotment: Allotment) -> list[Callable[[], None]]:
         """End the wait or the invitation of an allotment, and return the callbacks that have not run."""
-        callbacks, allotment.on_turn = allotment.on_turn, []
+        callbacks, allotment.on_invited = allotment.on_invited, []
         if allotment.timer is not None:
             allotment.timer.cancel()
             allotment.timer = None
@@ -205,16 +205,16 @@ class MemoryPool:
     def _invite(self) -> None:
         self._is_inviting = False
         while self.waiting and not self._is_full:
-            allotment = self._turns.pop()
+            allotment = self._fair_queue.pop()
             if (size := self.waiting.get(allotment)) is None:
                 continue
             callbacks = self.end_wait(allotment)
-            allotment.has_turn = True
+            allotment.goes_first = True
             self._invited[allotment] = size, self.loop.time() + INVITED_S
             self._invited_bytes += size
             self._update()
-            for on_turn in callbacks:
-                on_turn()
+            for on_invited in callbacks:
+                on_invited()
 
     def _measure(self) -> None:
         self._measured_at = self.loop.time()
@@ -228,7 +228,7 @@ class MemoryPool:
             if kept_until <= self._measured_at:
                 self.end_wait(allotment)
         if not self.waiting:
-            self._turns = Turns()  # without those whose wait has ended early
+            self._fair_queue = FairQueue()  # without those whose wait has ended early
         self._polls += 1
         if not self._polls % POLLS_PER_SPILL:
             self.spill_slow()

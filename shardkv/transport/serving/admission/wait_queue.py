@@ -19,9 +19,9 @@ from itertools import count
 from math import inf
 from typing import Any, NamedTuple
 
+from shardkv.transport.serving.admission.fair_queue import FairQueue
 from shardkv.transport.serving.admission.open_request import AdmittedConnection, OpenRequestOf
 from shardkv.transport.serving.admission.stages import Stage
-from shardkv.transport.serving.admission.turns import Turns
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.operations import SHORT_ROWS, is_short, rank_of
 
@@ -74,15 +74,15 @@ class WaitQueue:
     def __init__(self, stage: Stage, rows_left: float) -> None:
         self.stage = stage
         self.credit = stage.limit
-        """The stage's remaining capacity, until the next turn measures it again."""
+        """The stage's remaining capacity, until the next tick measures it again."""
         self.rows_left = rows_left
-        """What may start in this turn of the event loop."""
+        """What may start in this tick of the event loop."""
         self.by_caller: dict[Caller, list[_Entry]] = {}
-        """A heap for each caller that has a place in `_turns`."""
+        """A heap for each caller that has a place in `_fair_queue`."""
         self.is_ranked = False
-        self._turns = Turns[Caller]()
+        self._fair_queue = FairQueue[Caller]()
         self._hurried = OrderedDict[Caller, None]()
-        """These callers also keep their places in `_turns`, and take whichever comes first."""
+        """These callers also keep their places in `_fair_queue`, and take whichever comes first."""
         self._lead_rows = 0
         self._arrivals = count()
         self._started = self._refused = 0.0
@@ -143,7 +143,7 @@ class WaitQueue:
             self._hurried[caller] = None
         if heap is None:
             heap = self.by_caller[caller] = []
-            self._turns.add(caller, rows, caller)
+            self._fair_queue.add(caller, rows, caller)
         deadline = inf if opened.deadline is None else opened.deadline
         needed_max_s = timeout_of(opened.request) / 2 if heap else max(0.0, deadline - now) / 4
         rank = self._rank(opened.request, deadline)
@@ -159,11 +159,11 @@ class WaitQueue:
                 self._lead_rows += entry.rows
                 return entry.opened, entry.rows
         while self.by_caller:
-            caller = self._turns.pop()
+            caller = self._fair_queue.pop()
             self._hurried.pop(caller, None)
             entry, heap = self._pop_of(caller, now, needed_s, late), self.by_caller[caller]
             if heap and entry:
-                self._turns.add(caller, heap[0].rows, caller)
+                self._fair_queue.add(caller, heap[0].rows, caller)
             else:
                 del self.by_caller[caller]
             if entry:
@@ -198,7 +198,7 @@ class WaitQueue:
             earliest = min(earliest, min((each.deadline for each in heap), default=inf))
         if not any(self.by_caller.values()):
             self.by_caller.clear()
-            self._turns = Turns()
+            self._fair_queue = FairQueue()
         self.choose_order(now)
         return earliest
 

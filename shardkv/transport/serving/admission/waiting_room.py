@@ -2,8 +2,8 @@
 
 A request waits here for one of two reasons:
   - Its `Stage` is full.
-  - Its kind has used its allowance in this turn of the event loop. That is as many rows as keep a turn at about
-    TURN_S. Each turn runs all that has started, and all that never waits here: the cluster's own traffic, and an
+  - Its kind has used its allowance in this tick of the event loop. That is as many rows as keep a tick at about
+    TICK_S. Each tick runs all that has started, and all that never waits here: the cluster's own traffic, and an
     operator's calls. So these go first, and a request that waits for a lock costs no other its place.
 
 Invariants: a request that waits here has had no effect since it arrived; it starts or is refused before its deadline,
@@ -24,24 +24,24 @@ from shardkv.transport.serving.admission.wait_queue import HURRIED_BELOW_S, Call
 from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
 
-TURN_S = 0.05
-"""A commit takes dozens of turns, and a heartbeat must be answered within a few."""
-STAGED_TURN_S = 0.2
-"""The same for the requests of a limited stage. That mostly keeps turns short by itself, and small groups cost more."""
+TICK_S = 0.05
+"""A commit takes dozens of ticks, and a heartbeat must be answered within a few."""
+STAGED_TICK_S = 0.2
+"""The same for the requests of a limited stage. That mostly keeps ticks short by itself, and small groups cost more."""
 IDLE_ROWS = 2048
 """The least allowance while there is CPU time to spare, so that a short burst starts at once."""
 ALLOWANCE_MIN = 32
-"""The least one under load, since turns can also be long for other reasons."""
+"""The least one under load, since ticks can also be long for other reasons."""
 ALLOWANCE_MAX = 65_536
 CHECK_S = 0.1
 """Longest interval at which waiting requests are checked for their deadlines. The shortest is a tenth of it."""
-NEEDED_TURNS = 10
+NEEDED_TICKS = 10
 NEEDED_LATENCIES = 2
-"""A request starts only with time for this many turns and latencies of its stage, and for two checks."""
+"""A request starts only with time for this many ticks and latencies of its stage, and for two checks."""
 PACE_MIN = 1 / 32
 HURRIED_FOR_S = 10.0
 """For this long after a light caller has sent a shorter timeout, groups are shorter by the same share, and each
-turn is that share of TURN_S."""
+tick is that share of TICK_S."""
 RETRY_AFTER_S = 0.25
 WAIT_STEP_MS = 20
 """Waits are rounded down to this, since a router joins only requests with the same time left."""
@@ -62,18 +62,18 @@ class WaitingRoom[C: AdmittedConnection]:
         self._tick = tick_of(self._loop)
         self._queues: dict[Stage, WaitQueue] = {}
         self._by_work: dict[Work | None, WaitQueue] = {}
-        self._allowances: dict[float, float] = {TURN_S: IDLE_ROWS, STAGED_TURN_S: IDLE_ROWS}
-        """By the length of a turn: the rows of each queue that fit into it."""
-        self._turned_at = self._scheduled_at = self._loop.time()
+        self._allowances: dict[float, float] = {TICK_S: IDLE_ROWS, STAGED_TICK_S: IDLE_ROWS}
+        """By the length of a tick: the rows of each queue that fit into it."""
+        self._dispatched_at = self._scheduled_at = self._loop.time()
         self._was_behind = False
-        """Whether the last turn had more requests than its allowance."""
+        """Whether the last tick had more requests than its allowance."""
         self.unchecked_rows = 0
         """A server with room to spare may start this many rows without `admit`."""
         self._had_room_to_spare = False
-        self._is_turn_scheduled = False
+        self._is_dispatch_scheduled = False
         self._check_alarm = Alarm(self._check)
         self._pace = 1.0
-        """The share of their usual lengths that turns and groups may have."""
+        """The share of their usual lengths that ticks and groups may have."""
         self._hurried_at = self._paced_at = self._hurry_fails_until = -inf
         self._refused = refused
         for work in WORKS:
@@ -92,11 +92,11 @@ class WaitingRoom[C: AdmittedConnection]:
 
     @property
     def is_hurried(self) -> bool:
-        """Whether its turns are shorter than usual, for callers with short timeouts."""
+        """Whether its ticks are shorter than usual, for callers with short timeouts."""
         return self._pace < 1
 
     def note_short_timeout(self, connection: C, request: Request, now: float) -> None:
-        """Report a request with less than HURRIED_BELOW_S. It could not even wait for the end of a usual turn."""
+        """Report a request with less than HURRIED_BELOW_S. It could not even wait for the end of a usual tick."""
         pace = max(PACE_MIN, timeout_of(request) / HURRIED_BELOW_S)
         if now < self._hurry_fails_until:
             return
@@ -109,19 +109,19 @@ class WaitingRoom[C: AdmittedConnection]:
             self._set_pace(min(pace, self._pace))
 
     def _set_pace(self, pace: float) -> None:
-        for turn_s, allowed in self._allowances.items():
-            self._allowances[turn_s] = max(ALLOWANCE_MIN, allowed * pace / self._pace)
+        for tick_s, allowed in self._allowances.items():
+            self._allowances[tick_s] = max(ALLOWANCE_MIN, allowed * pace / self._pace)
         if not self.is_hurried:
             self._paced_at = self._loop.time()
         self._pace = pace
         for stage in self._queues:
             stage.set_pace(pace)
-        self._schedule_turn()
+        self._schedule_dispatch()
 
     def _review_hurry(self, now: float) -> None:
         """End the hurry once it is not needed. Pause it while the loop lags anyway, as under a CPU quota."""
         shortest_s = self._pace * HURRIED_BELOW_S
-        if now > self._paced_at + HURRIED_FOR_S / 5 and self._tick.lag_s > max(TURN_S / 2, shortest_s / 8):
+        if now > self._paced_at + HURRIED_FOR_S / 5 and self._tick.lag_s > max(TICK_S / 2, shortest_s / 8):
             self._hurry_fails_until = now + HURRIED_FOR_S
         if now < self._hurry_fails_until or now > self._hurried_at + HURRIED_FOR_S:
             self._set_pace(1.0)
@@ -129,9 +129,9 @@ class WaitingRoom[C: AdmittedConnection]:
     def admit(self, batch: list[OpenRequestOf[C]], now: float) -> list[OpenRequestOf[C]]:
         """Return the requests that start now, and keep the others."""
         if self._had_room_to_spare:
-            self._schedule_turn()  # more unchecked rows cost less than checking each request
-        elif now - self._turned_at > CHECK_S:
-            self._schedule_turn()  # the allowance and the credits may be from a time with less load
+            self._schedule_dispatch()  # more unchecked rows cost less than checking each request
+        elif now - self._dispatched_at > CHECK_S:
+            self._schedule_dispatch()  # the allowance and the credits may be from a time with less load
         admitted = []
         for opened in batch:
             connection, request = opened.connection, opened.request
@@ -162,18 +162,18 @@ class WaitingRoom[C: AdmittedConnection]:
         if not queue.by_caller:
             self.unchecked_rows = 0
             queue.choose_order(self._loop.time())
-            queue.stage.on_room = self._schedule_turn
-            self._schedule_turn()
+            queue.stage.on_room = self._schedule_dispatch
+            self._schedule_dispatch()
         queue.add(caller, opened, rows, self._loop.time())
         self._schedule_check(inf if opened.deadline is None else opened.deadline)
 
-    def _schedule_turn(self) -> None:
-        if not self._is_turn_scheduled:
-            self._is_turn_scheduled = True
+    def _schedule_dispatch(self) -> None:
+        if not self._is_dispatch_scheduled:
+            self._is_dispatch_scheduled = True
             self._scheduled_at = self._loop.time()
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._dispatch)
 
-    def _turn(self) -> None:
+    def _dispatch(self) -> None:
         """Start the waiting requests for which there is room."""
         now = self._loop.time()
         if self.is_hurried:
@@ -182,18 +182,18 @@ class WaitingRoom[C: AdmittedConnection]:
         batch: list[OpenRequestOf[C]] = []
         for stage, queue in [*self._queues.items()]:
             queue.renew_credit(now)
-            queue.rows_left = self._allowances[_turn_s_of(stage)]
+            queue.rows_left = self._allowances[_tick_s_of(stage)]
             if queue.by_caller:
                 self._take(queue, now, batch)
         self._was_behind = any(queue.by_caller and queue.credit > 0 for queue in self._queues.values())
         if batch:
             self._start(batch)
-        self._is_turn_scheduled = False
+        self._is_dispatch_scheduled = False
         is_waiting = False
         for stage, queue in self._queues.items():
             if queue.by_caller:
                 is_waiting = True
-                stage.note_room()  # after `start`, so that the tasks of this batch count in the next turn
+                stage.note_room()  # after `start`, so that the tasks of this batch count in the next tick
             else:
                 stage.on_room = None
         self._had_room_to_spare = not is_waiting and all(map(_has_room_to_spare, self._queues.values()))
@@ -201,20 +201,20 @@ class WaitingRoom[C: AdmittedConnection]:
             self.unchecked_rows = IDLE_ROWS // 2
 
     def _renew_allowance(self, now: float) -> None:
-        """Raise an allowance that was used up in a short turn, and lower it after a long one."""
-        elapsed_s, self._turned_at = now - self._turned_at, now
-        is_busy = self._was_behind or self._tick.lag_s > TURN_S / 2 or now - self._scheduled_at > STAGED_TURN_S
+        """Raise an allowance that was used up in a short tick, and lower it after a long one."""
+        elapsed_s, self._dispatched_at = now - self._dispatched_at, now
+        is_busy = self._was_behind or self._tick.lag_s > TICK_S / 2 or now - self._scheduled_at > STAGED_TICK_S
         least_left = dict(self._allowances)
         for stage, queue in self._queues.items():
-            turn_s = _turn_s_of(stage)
-            least_left[turn_s] = min(least_left[turn_s], queue.rows_left)
+            tick_s = _tick_s_of(stage)
+            least_left[tick_s] = min(least_left[tick_s], queue.rows_left)
         for usual_s, allowed in self._allowances.items():
             used = allowed - max(0, least_left[usual_s])
-            turn_s = TURN_S * self._pace if self.is_hurried else usual_s
-            fitting = used * 2 * turn_s / (turn_s + elapsed_s)
-            rows = fitting if elapsed_s > turn_s else max(allowed, fitting)
-            if usual_s == STAGED_TURN_S and not used:
-                # Nothing has started, so the turn was long for another reason. Smaller groups would only cost more.
+            tick_s = TICK_S * self._pace if self.is_hurried else usual_s
+            fitting = used * 2 * tick_s / (tick_s + elapsed_s)
+            rows = fitting if elapsed_s > tick_s else max(allowed, fitting)
+            if usual_s == STAGED_TICK_S and not used:
+                # Nothing has started, so the tick was long for another reason. Smaller groups would only cost more.
                 rows = max(rows, min(allowed, IDLE_ROWS))
             self._allowances[usual_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
 
@@ -232,7 +232,7 @@ class WaitingRoom[C: AdmittedConnection]:
             self._refuse(queue, late)
 
     def _needed_s(self, queue: WaitQueue) -> float:
-        needed_s = 2 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * queue.stage.latency_s
+        needed_s = 2 * CHECK_S + NEEDED_TICKS * self._tick.lag_s + NEEDED_LATENCIES * queue.stage.latency_s
         return needed_s if queue.is_ranked else needed_s / 2  # the end of a burst may just fit
 
     def _schedule_check(self, deadline: float) -> None:
@@ -247,7 +247,7 @@ class WaitingRoom[C: AdmittedConnection]:
             self._schedule_check(queue.remove_late(now, self._needed_s(queue), late))
             if late:
                 self._refuse(queue, late)
-            self._schedule_turn()  # a stage need not report each way in which it gets room
+            self._schedule_dispatch()  # a stage need not report each way in which it gets room
 
     def _refuse(self, queue: WaitQueue, late: list[OpenRequestOf[C]]) -> None:
         stage = queue.stage.name
@@ -265,8 +265,8 @@ def _has_room_to_spare(queue: WaitQueue) -> bool:
     return queue.rows_left >= IDLE_ROWS and 2 * queue.credit >= queue.stage.limit
 
 
-def _turn_s_of(stage: Stage) -> float:
-    return TURN_S if stage.limit == inf else STAGED_TURN_S
+def _tick_s_of(stage: Stage) -> float:
+    return TICK_S if stage.limit == inf else STAGED_TICK_S
 
 
 def _end_wait(opened: OpenRequestOf[Any], now: float) -> None:

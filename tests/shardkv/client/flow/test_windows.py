@@ -52,7 +52,7 @@ def wait_in(*limiters, waited_s=0):
 async def test_waiters_go_oldest_first_and_no_request_passes_them():
     limiter = new_window()
     assert limiter.try_enter(1)
-    waiters = [wait_in(limiter).turn for _ in range(3)]
+    waiters = [wait_in(limiter).ended for _ in range(3)]
     for number, waiter in enumerate(waiters):
         limiter.leave(1)
         assert not limiter.try_enter(1) and await waiter
@@ -74,7 +74,7 @@ async def test_the_size_follows_the_time_of_the_answers(took_s, permits):
 async def test_a_queue_refuses_only_new_tasks_and_only_while_it_moves_with_an_overdue_waiter():
     limiter, before = new_window(patience_s=5), window.now() - 1
     limiter.try_enter(1)
-    overdue = wait_in(limiter, waited_s=6).turn
+    overdue = wait_in(limiter, waited_s=6).ended
     assert not limiter.refuses(inf)
     limiter.note_answer(0, 0)
     assert limiter.refuses(inf) and not limiter.refuses(before)
@@ -88,16 +88,16 @@ async def test_a_cancelled_waiter_passes_its_permit_on(has_permit):
     limiter.try_enter(1)
     first, second = wait_in(limiter), wait_in(limiter)
     if not has_permit:
-        first.turn.cancel()
+        first.ended.cancel()
     limiter.leave(1)
     first.give_up()
-    assert second.turn.result() is limiter and limiter.load == 1 and not limiter.queue
+    assert second.ended.result() is limiter and limiter.load == 1 and not limiter.queue
 
 
 async def test_a_waiter_in_several_queues_takes_one_permit_and_fails_only_with_its_last_queue():
     stuck, moving = limiters = [Window(1, 0, NEVER_S, adapts=True) for _ in range(2)]
     assert all(limiter.try_enter(1) for limiter in limiters)
-    first, second = (wait_in(*limiters, waited_s=1).turn for _ in range(2))
+    first, second = (wait_in(*limiters, waited_s=1).ended for _ in range(2))
     stuck.note_failure(DeadlineExceeded(""))
     stuck.leave(1)
     moving.leave(1)

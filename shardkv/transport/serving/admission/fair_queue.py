@@ -1,7 +1,8 @@
-"""`Turns`: a queue in which callers take turns, by the size of their work. Pure.
+"""`FairQueue`: serves its callers in turn, by the size of their work. Pure.
 
-This is fair queueing (Demers, Keshav and Shenker, 1989). Imagine that all waiting callers were served at once, at equal
-speed: items leave in the order in which they would then be finished. So a small item passes the large ones of others.
+The algorithm is that of Demers, Keshav and Shenker (1989). Imagine that all waiting callers were served at once, at
+equal speed: items leave in the order in which they would then be finished. So a small item passes the large ones of
+others.
 
 Invariants: the items of one caller keep their order; no item is passed forever.
 """
@@ -10,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterator
 from heapq import heappop, heappush
 
 
-class Turns[T]:
+class FairQueue[T]:
     """Waiting items. Sizes are positive, in any one unit."""
 
     def __init__(self) -> None:
