@@ -27,7 +27,7 @@ LEASE_ENDS_AT = ContextVar("shardkv_lease_ends_at", default=inf)
 
 @contextmanager
 def before_lease_ends(ends_at: float) -> Iterator[None]:
-    """Mark calls that are useless after this `time.monotonic()`. They pass a crowd that would keep them too long."""
+    """Mark calls that are useless after this `time.monotonic()`. They pass a burst that would keep them too long."""
     outer = LEASE_ENDS_AT.get()
     LEASE_ENDS_AT.set(ends_at)
     try:

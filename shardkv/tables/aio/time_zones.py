@@ -77,7 +77,7 @@ async def _shared(  # asyncio only
     search: Callable[[], Awaitable[None]],  # asyncio only
     suffices: Callable[[frozenset[bool]], bool],  # asyncio only
 ) -> None:  # asyncio only
-    """Wait for a search that is in progress, so that a crowd of first calls needs only one."""  # asyncio only
+    """Wait for a search that is in progress, so that a burst of first calls needs only one."""  # asyncio only
     loop, other = asyncio.get_running_loop(), stored.searched  # asyncio only
     if other is not None and not other.done() and other.get_loop() is loop:  # asyncio only
         await asyncio.shield(other)  # asyncio only

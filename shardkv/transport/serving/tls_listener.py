@@ -87,7 +87,7 @@ class TlsListener:
             self._schedule()
 
     def _accept_waiting(self, listening: socket.socket) -> None:
-        """uvloop accepts one connection in each tick. So a crowd would wait in the kernel, the oldest first."""
+        """uvloop accepts one connection in each tick. So a burst would wait in the kernel, the oldest first."""
         server = self.server
         room = server.limits.connections_max - len(server.connections) - len(server.arrivals) - self._accepting
         listening.settimeout(0)

@@ -78,12 +78,12 @@ OVERLOAD_REMOVALS = {
         (OpenRequests.at_limit, "or reply_bytes * scale", "or False and reply_bytes * scale"),
     ),
     "O14": (
-        "crowd_of_batches_on_a_slow_link",
+        "burst_of_batches_on_a_slow_link",
         "A slow link ends calls",
         (Window.try_enter, "if self.queue or", "if False and"),
     ),
     "O14/nodes": (
-        "crowd_waits_for_a_frozen_node_through_a_router",
+        "burst_waits_for_a_frozen_node_through_a_router",
         "A frozen node delays",
         (Windows.nodes_of, "return _nodes_of_keys(request.keys, view)", "return frozenset()"),
     ),
@@ -93,7 +93,7 @@ OVERLOAD_REMOVALS = {
         (Windows.alternatives, "return [WindowName(", "return [name._replace(nodes='')] or [WindowName("),
     ),
     "O14/size": (
-        "small_calls_pass_a_crowd_of_large_ones",
+        "small_calls_pass_a_burst_of_large_ones",
         "waits for a bulk job",
         (measure, "size, (rows", "size, 0 and (rows"),
     ),
@@ -113,13 +113,13 @@ OVERLOAD_REMOVALS = {
         (Permit.__post_init__, "self.is_brief = ", "self.is_brief = False and "),
     ),
     "O14/lease": (
-        "job_keeps_its_lease_beside_a_crowd",
+        "job_keeps_its_lease_beside_a_burst",
         "until its lease has ended",
         (QueuedCall.__init__, "LEASE_ENDS_AT.get()", "inf"),
     ),
     "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "self._size += cost", "pass")),
     "O15/delay": (
-        "program_stays_responsive_while_it_sends_a_crowd",
+        "program_stays_responsive_while_it_sends_a_burst",
         "stands still",
         (Window.note_answer, "+ DELAY_TARGET_S", "+ inf"),
     ),
@@ -129,22 +129,22 @@ OVERLOAD_REMOVALS = {
         (Permit.end, "and self.requests:", "and False:"),
     ),
     "O16": (
-        "crowd_waits_for_a_frozen_node",
+        "burst_waits_for_a_frozen_node",
         "keeps its waiters",
         (Window.note_failure, "- self._timeout_s / 2", "- 1000 * self._timeout_s"),
     ),
     "O16/watch": (
-        "crowd_of_watches_starts",
-        "Calls of a crowd fail",
+        "burst_of_watches_starts",
+        "Calls of a burst fail",
         (QueuedCall._take, "window.try_enter(cost)", "window.try_enter(cost := 0)"),
     ),
     "O16/start": (
-        "crowd_takes_longer_to_start_than_a_timeout",
-        "first calls of a crowd fail",
+        "burst_takes_longer_to_start_than_a_timeout",
+        "first calls of a burst fail",
         (RequestBatcher._flush, "pending.deadline += late_s", "pass"),
     ),
     "O16/replies": (
-        "crowd_of_batches_with_large_replies",
+        "burst_of_batches_with_large_replies",
         "A slow link ends calls",
         (SentFrame.move_deadline, "self.deadline += held_up_s", "pass"),
     ),
@@ -169,12 +169,12 @@ OVERLOAD_REMOVALS = {
         (QueuedTransaction._queues_ahead, "if not (later", "if True or not (later"),
     ),
     "O17/begun": (
-        "crowd_of_jobs_with_several_calls_finishes",
+        "burst_of_jobs_with_several_calls_finishes",
         "refused halfway",
         (Window.refuses, "began_at >= self._closed_at", "True"),
     ),
     "O17/heirs": (
-        "overload_from_a_task_that_is_part_of_the_crowd",
+        "overload_from_a_task_that_is_part_of_the_burst",
         "long backlog",
         (task_age, "if not heirs.are_complete:", "if True:"),
     ),
@@ -184,18 +184,18 @@ OVERLOAD_REMOVALS = {
         (QueuedTransaction._foresee, "return False", "name = name._replace(obstacle=None)"),
     ),
     "O18": (
-        "crowd_on_two_keys_comes_at_once",
+        "burst_on_two_keys_comes_at_once",
         "Losers crowd out",
         (QueuedTransaction._reserve, "if self._may_hold:", "if True:"),
     ),
     "O19": (
-        "crowd_of_transfers_between_three_of_a_few_accounts",
-        "Calls of a crowd fail",
+        "burst_of_transfers_between_three_of_a_few_accounts",
+        "Calls of a burst fail",
         (QueuedTransaction._send_in_order, "if position.ahead:", "if False:"),
     ),
     "O19/found": (
-        "crowd_of_transfers_between_many_accounts",
-        "Calls of a crowd fail",
-        (Retries.end, "if self.is_in_crowd and", "if False and"),
+        "burst_of_transfers_between_many_accounts",
+        "Calls of a burst fail",
+        (Retries.end, "if self.is_in_burst and", "if False and"),
     ),
 }

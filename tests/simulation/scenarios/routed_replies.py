@@ -8,8 +8,8 @@ from shardkv.limits import DEFAULT_LIMITS
 from tests.simulation.scenarios.windows import (
     TIMEOUT_S,
     _batches,
-    _crowd,
-    _crowd_for_an_unavailable_shard,
+    _burst,
+    _burst_for_an_unavailable_shard,
     _errors,
     _expect_all,
     _expect_prompt,
@@ -37,7 +37,7 @@ def _large_reads_beside_a_frozen_node(read, count, every_s=0.0):
             await read(db, s.a)
         s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
         scheduler.after(0.75 * TIMEOUT_S, check_memory)
-        ended = await _crowd((read(db, key) for _ in range(count) for key in (s.a, s.b)), every_s)
+        ended = await _burst((read(db, key) for _ in range(count) for key in (s.a, s.b)), every_s)
         _expect_all(ended[1::2], "A frozen node ends calls that do not need it")
         _expect_prompt([max(ended[1::2], key=lambda each: each.seconds)], 0.5, "A frozen node delays other calls")
         expect(_errors(ended[::2]).keys() == {DeadlineExceeded}, f"An outage has another error: {_errors(ended)}")
@@ -84,10 +84,10 @@ def _slow_link_behind_a_router(read, count, every_s=0.0, values=1):
         await db.put_many(dict.fromkeys(keys, VALUE))
         for router in ROUTER_NAMES:
             network.received_bytes_per_s[router] = count * values * len(VALUE) / (5 * TIMEOUT_S)
-        reads = _crowd((read(db, keys) for _ in range(count)), every_s)
-        ended, written = await asyncio.gather(reads, _crowd(_batches(db, s.a + b"small", 40), 0.02))
+        reads = _burst((read(db, keys) for _ in range(count)), every_s)
+        ended, written = await asyncio.gather(reads, _burst(_batches(db, s.a + b"small", 40), 0.02))
         _expect_all(ended + written, "A slow link ends calls")
-        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The burst is too small.")
 
     return _in_client(s, program, direct=False).end()
 
@@ -119,10 +119,10 @@ def node_freezes_while_its_reply_crosses_a_slow_link():
         await db.put(s.a, VALUE)
         for router in ROUTER_NAMES:
             network.received_bytes_per_s[router] = len(VALUE) / (1.5 * TIMEOUT_S)
-        arriving = asyncio.ensure_future(_crowd([db.get(s.a)]))
+        arriving = asyncio.ensure_future(_burst([db.get(s.a)]))
         await asyncio.sleep(0.1)
         s.faults.pause(s.node_of(s.a), 5 * TIMEOUT_S)
-        [stuck] = await _crowd([db.get(s.a)])
+        [stuck] = await _burst([db.get(s.a)])
         _expect_all(await arriving, "A slow link ends calls")
         expect(stuck.error and stuck.seconds < 4 * TIMEOUT_S, f"A call waits for a frozen node without end: {stuck}")
 
@@ -135,18 +135,18 @@ def counts_wait_for_an_unavailable_shard_through_a_router():
     def count(db, prefix, number):
         return db.count(prefix=prefix + b"%d" % number)
 
-    return _crowd_for_an_unavailable_shard(count, direct=False)
+    return _burst_for_an_unavailable_shard(count, direct=False)
 
 
 def scans_wait_for_an_unavailable_shard_through_a_router():
     async def scan(db, prefix, number):
         return [row async for row in db.scan(prefix=prefix + b"%d" % number)]
 
-    return _crowd_for_an_unavailable_shard(scan, direct=False)
+    return _burst_for_an_unavailable_shard(scan, direct=False)
 
 
 def scans_of_many_ranges_wait_for_an_unavailable_shard_through_a_router():
     def scan_many(db, prefix, number):
         return db.scan_many([prefix + b"%d/" % number, prefix + b"%d+" % number])
 
-    return _crowd_for_an_unavailable_shard(scan_many, direct=False)
+    return _burst_for_an_unavailable_shard(scan_many, direct=False)

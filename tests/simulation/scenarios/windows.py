@@ -1,4 +1,4 @@
-"""A crowd waits in its client (O14 to O19). It gets as much done as a few callers, and delays no other call."""
+"""A burst waits in its client (O14 to O19). It gets as much done as a few callers, and delays no other call."""
 
 import asyncio
 from collections import Counter
@@ -75,7 +75,7 @@ async def _end_of(call, after_s=0.0):
     return _Ended(None, peek() - started_at)
 
 
-async def _crowd(calls, every_s=0.0):
+async def _burst(calls, every_s=0.0):
     return await asyncio.gather(*(_end_of(call, number * every_s) for number, call in enumerate(calls)))
 
 
@@ -96,7 +96,7 @@ def _updates(db, prefix, count):
     return [db.transact(_increase, prefix + b"%d" % number) for number in range(count)]
 
 
-def _expect_all(ended, finding="Calls of a crowd fail"):
+def _expect_all(ended, finding="Calls of a burst fail"):
     expect(_errors(ended).keys() == {None}, f"{finding}: {_errors(ended)}")
 
 
@@ -116,20 +116,20 @@ def client_has_more_batches_than_it_can_send():
     s, fitting = Stage(), int(TIMEOUT_S / SEND_S)
 
     async def program(db):
-        ended = await _crowd(_batches(db, s.a, 3 * fitting))
+        ended = await _burst(_batches(db, s.a, 3 * fitting))
         _expect_all(ended)
-        expect(max(each.seconds for each in ended) < 3 * TIMEOUT_S / 0.8, "A crowd is slower than a few callers.")
+        expect(max(each.seconds for each in ended) < 3 * TIMEOUT_S / 0.8, "A burst is slower than a few callers.")
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def queue_timeout_ends_the_wait_of_a_crowd():
+def queue_timeout_ends_the_wait_of_a_burst():
     s, fitting = Stage(), int(1 / SEND_S)
 
     async def program(db):
-        ended = await _crowd(_batches(db, s.a, 3 * fitting))
+        ended = await _burst(_batches(db, s.a, 3 * fitting))
         errors = _errors(ended)
-        expect(errors[None] > 0.7 * fitting, f"A crowd costs more than the excess: {errors}")
+        expect(errors[None] > 0.7 * fitting, f"A burst costs more than the excess: {errors}")
         expect(errors.keys() == {None, Overloaded}, f"A full window is not named: {errors}")
         expect(max(each.seconds for each in ended) < 1.8, "A call outlasts its queue_timeout.")
         expect(await db.count(prefix=s.a) == 1 + 2 * errors[None], "A refused batch has had an effect.")
@@ -137,57 +137,57 @@ def queue_timeout_ends_the_wait_of_a_crowd():
     return _in_client(s, program, send_s=SEND_S, queue_timeout=1).end()
 
 
-def program_stays_responsive_while_it_sends_a_crowd():
+def program_stays_responsive_while_it_sends_a_burst():
     s = Stage()
 
     async def program(db):
-        crowd, longest_s = asyncio.ensure_future(_crowd(_batches(db, s.a, 1200))), 0
-        while not crowd.done():
+        burst, longest_s = asyncio.ensure_future(_burst(_batches(db, s.a, 1200))), 0
+        while not burst.done():
             longest_s = max(longest_s, (await _end_of(asyncio.sleep(0.001))).seconds)
         expect(longest_s < 0.3, f"The event loop stands still for {longest_s:.2f} s.")
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def program_that_is_busy_in_each_tick_sends_a_crowd():
-    """Smaller steps would not shorten its ticks, and most of the crowd would get no turn."""
+def program_that_is_busy_in_each_tick_sends_a_burst():
+    """Smaller steps would not shorten its ticks, and most of the burst would get no turn."""
     s = Stage()
 
     async def program(db):
-        crowd = asyncio.ensure_future(_crowd(_batches(db, s.a, 1000)))
-        while not crowd.done():
+        burst = asyncio.ensure_future(_burst(_batches(db, s.a, 1000)))
+        while not burst.done():
             scheduler.block(0.06)
             await asyncio.sleep(0)
-        errors = _errors(crowd.result())
+        errors = _errors(burst.result())
         expect(errors.keys() == {None}, f"The program's own work holds back its calls: {errors}")
 
     return _in_client(s, program, send_s=SEND_S, timeout=5).end()
 
 
-def first_answers_of_a_crowd_are_late():
+def first_answers_of_a_burst_are_late():
     """The window must not take that for the usual time, and grow beyond what the program can send in a timeout."""
     s = Stage()
 
     async def program(db):
         scheduler.after(rng.uniform(0, 0.1), s.faults.pause, s.node_of(s.a), rng.uniform(0.1, 0.4))
-        _expect_all(await _crowd(_batches(db, s.a, int(3 * TIMEOUT_S / SEND_S))))
+        _expect_all(await _burst(_batches(db, s.a, int(3 * TIMEOUT_S / SEND_S))))
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def crowd_of_all_kinds_finishes():
+def burst_of_all_kinds_finishes():
     s = Stage()
 
     async def program(db):
         on_one_key = [db.transact(_increase, s.c) for _ in range(100)]
-        ended = await _crowd([*_batches(db, s.a, 1200), *_updates(db, s.b, 600), *on_one_key])
-        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+        ended = await _burst([*_batches(db, s.a, 1200), *_updates(db, s.b, 600), *on_one_key])
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The burst is too small.")
         _expect_all(ended)
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def _crowd_of_jobs(first_call):
+def _burst_of_jobs(first_call):
     """Their later calls meet a queue whose oldest waiter is overdue. Some come from tasks of their own."""
     s = Stage()
 
@@ -198,20 +198,20 @@ def _crowd_of_jobs(first_call):
             await _one_batch(s, db, number)
             await asyncio.gather(*_batches(db, s.a + b"%d/" % number, 1 + (number % 10 == 0)))
 
-        _expect_all(await _crowd(map(job, range(int(1.5 * TIMEOUT_S / SEND_S)))), "A job is refused halfway")
+        _expect_all(await _burst(map(job, range(int(1.5 * TIMEOUT_S / SEND_S)))), "A job is refused halfway")
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def crowd_of_jobs_with_several_calls_finishes():
-    return _crowd_of_jobs(_one_batch)
+def burst_of_jobs_with_several_calls_finishes():
+    return _burst_of_jobs(_one_batch)
 
 
-def crowd_of_jobs_that_start_with_a_get_finishes():
-    return _crowd_of_jobs(lambda s, db, _: db.get(s.a))
+def burst_of_jobs_that_start_with_a_get_finishes():
+    return _burst_of_jobs(lambda s, db, _: db.get(s.a))
 
 
-def _crowd_that_starts_slowly(*, is_warm):
+def _burst_that_starts_slowly(*, is_warm):
     s = Stage()
 
     async def start(call):
@@ -221,17 +221,17 @@ def _crowd_that_starts_slowly(*, is_warm):
     async def program(db):
         puts = [db.put(s.c + b"%d" % number, "") for number in range(50)]
         calls = [*puts, *_batches(db, s.a, 50), *_updates(db, s.b, 50)]
-        _expect_all(await _crowd(map(start, calls)), "The first calls of a crowd fail")
+        _expect_all(await _burst(map(start, calls)), "The first calls of a burst fail")
 
     return _in_client(s, program, is_warm=is_warm).end()
 
 
-def crowd_takes_longer_to_start_than_a_timeout():
-    return _crowd_that_starts_slowly(is_warm=True)
+def burst_takes_longer_to_start_than_a_timeout():
+    return _burst_that_starts_slowly(is_warm=True)
 
 
-def crowd_of_a_new_client_takes_longer_to_start_than_a_timeout():
-    return _crowd_that_starts_slowly(is_warm=False)
+def burst_of_a_new_client_takes_longer_to_start_than_a_timeout():
+    return _burst_that_starts_slowly(is_warm=False)
 
 
 async def _start_puts_slowly(s, db):
@@ -239,10 +239,10 @@ async def _start_puts_slowly(s, db):
         scheduler.block(TIMEOUT_S / 20)
         await db.put(s.c + b"%d" % number, "")
 
-    _expect_all(await _crowd(map(put, range(50))), "The first calls of a crowd fail")
+    _expect_all(await _burst(map(put, range(50))), "The first calls of a burst fail")
 
 
-def crowd_starts_slowly_before_its_node_is_connected():
+def burst_starts_slowly_before_its_node_is_connected():
     """The client has routes. The calls for the other node then take the detour through a router."""
     s = Stage()
 
@@ -254,7 +254,7 @@ def crowd_starts_slowly_before_its_node_is_connected():
     return _in_client(s, program, is_warm=False).end()
 
 
-def crowd_starts_slowly_and_loses_its_connection():
+def burst_starts_slowly_and_loses_its_connection():
     s = Stage()
 
     async def program(db):
@@ -264,31 +264,31 @@ def crowd_starts_slowly_and_loses_its_connection():
     return _in_client(s, program).end()
 
 
-def program_blocks_its_loop_while_a_crowd_waits():
+def program_blocks_its_loop_while_a_burst_waits():
     """The answers are in its sockets, so the queue has not stood still."""
     s = Stage()
 
     async def program(db):
         reads = [db.get_many([s.a, s.a + b"warm"]) for _ in range(2000)]
-        crowd = asyncio.ensure_future(_crowd(reads))
+        burst = asyncio.ensure_future(_burst(reads))
         await asyncio.sleep(0.1)
         scheduler.block(1.5 * TIMEOUT_S)
-        errors = _errors(await crowd)
+        errors = _errors(await burst)
         expect(errors[None] > 1800, f"A pause of the program ends the calls that wait: {errors}")
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def _crowd_on_a_slow_link(call, **options):
+def _burst_on_a_slow_link(call, **options):
     """Each call needs 0.1 s on the link, and all of them three timeouts."""
     s, value = Stage(), bytes(10_000)
 
     async def program(db):
         network.bytes_per_s[scheduler.current().name] = 1_000_000
-        crowd = asyncio.ensure_future(_crowd(call(db, s.a + b"%d" % (number % 8), value) for number in range(60)))
+        burst = asyncio.ensure_future(_burst(call(db, s.a + b"%d" % (number % 8), value) for number in range(60)))
         await asyncio.sleep(1.5)
-        small = await _crowd(_batches(db, s.a + b"small", 2))
-        _expect_all(await crowd, "A slow link ends calls")
+        small = await _burst(_batches(db, s.a + b"small", 2))
+        _expect_all(await burst, "A slow link ends calls")
         _expect_prompt(small, 1, "A small write waits for a bulk job")
 
     return _in_client(s, program, **options).end()
@@ -298,19 +298,19 @@ def _large_batch(db, prefix, value):
     return db.put_many({prefix + b"/%d" % row: value for row in range(10)})
 
 
-def crowd_of_batches_on_a_slow_link():
-    return _crowd_on_a_slow_link(_large_batch)
+def burst_of_batches_on_a_slow_link():
+    return _burst_on_a_slow_link(_large_batch)
 
 
-def crowd_of_batches_on_a_slow_link_to_a_router():
-    return _crowd_on_a_slow_link(_large_batch, direct=False, is_warm=False)
+def burst_of_batches_on_a_slow_link_to_a_router():
+    return _burst_on_a_slow_link(_large_batch, direct=False, is_warm=False)
 
 
-def crowd_of_puts_on_a_slow_link():
-    return _crowd_on_a_slow_link(lambda db, key, value: db.put(key, 10 * value))
+def burst_of_puts_on_a_slow_link():
+    return _burst_on_a_slow_link(lambda db, key, value: db.put(key, 10 * value))
 
 
-def _crowd_with_large_replies(read, **options):
+def _burst_with_large_replies(read, **options):
     """The replies need five timeouts on the link, and the first of them follow small ones. Some calls write."""
     s = Stage()
     keys = [s.a + b"%d" % number for number in range(100)]
@@ -318,43 +318,43 @@ def _crowd_with_large_replies(read, **options):
     async def program(db):
         await db.put_many(dict.fromkeys(keys, bytes(20_000)))
         network.received_bytes_per_s[scheduler.current().name] = 200_000
-        await _crowd(read(db, [s.a, s.a + b"warm"]) for _ in range(50))
+        await _burst(read(db, [s.a, s.a + b"warm"]) for _ in range(50))
         reads = [read(db, keys[at : at + 5]) for at in range(0, 100, 5)]
-        ended = await _crowd([*reads, *_batches(db, s.a + b"small", 40), *_updates(db, s.a + b"small", 10)])
+        ended = await _burst([*reads, *_batches(db, s.a + b"small", 40), *_updates(db, s.a + b"small", 10)])
         _expect_all(ended, "A slow link ends calls")
-        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The burst is too small.")
 
     return _in_client(s, program, **options).end()
 
 
-def crowd_of_batches_with_large_replies():
-    return _crowd_with_large_replies(lambda db, keys: db.get_many(keys))
+def burst_of_batches_with_large_replies():
+    return _burst_with_large_replies(lambda db, keys: db.get_many(keys))
 
 
-def crowd_of_gets_with_large_replies():
-    return _crowd_with_large_replies(lambda db, keys: asyncio.gather(*map(db.get, keys)))
+def burst_of_gets_with_large_replies():
+    return _burst_with_large_replies(lambda db, keys: asyncio.gather(*map(db.get, keys)))
 
 
-def crowd_with_large_replies_from_a_router():
-    return _crowd_with_large_replies(lambda db, keys: asyncio.gather(*map(db.get, keys)), direct=False)
+def burst_with_large_replies_from_a_router():
+    return _burst_with_large_replies(lambda db, keys: asyncio.gather(*map(db.get, keys)), direct=False)
 
 
-def small_calls_pass_a_crowd_of_large_ones():
+def small_calls_pass_a_burst_of_large_ones():
     s = Stage()
 
     async def program(db):
         large = [db.put_many({s.a + b"%d/%d" % (number % 9, row): "" for row in range(65)}) for number in range(600)]
-        crowd = asyncio.ensure_future(_crowd(large))
+        burst = asyncio.ensure_future(_burst(large))
         await asyncio.sleep(0.5)
-        small = await _crowd([*_batches(db, s.a + b"small", 3), *_updates(db, s.a, 3)])
-        expect(not crowd.done(), "The crowd is too small.")
+        small = await _burst([*_batches(db, s.a + b"small", 3), *_updates(db, s.a, 3)])
+        expect(not burst.done(), "The burst is too small.")
         _expect_prompt(small, 2, "A small write waits for a bulk job")
-        _expect_all(await crowd)
+        _expect_all(await burst)
 
     return _in_client(s, program, send_s=5 * SEND_S).end()
 
 
-def crowd_of_transactions_needs_a_timeout_for_each_request():
+def burst_of_transactions_needs_a_timeout_for_each_request():
     s = Stage()
 
     async def rewrite(tx, key):
@@ -364,14 +364,14 @@ def crowd_of_transactions_needs_a_timeout_for_each_request():
     async def program(db):
         keys = [s.a + b"%d" % number for number in range(int(0.65 * 5 / SEND_S))]
         await db.put_many(dict.fromkeys(keys, ""))
-        ended = await _crowd(db.transact(rewrite, key) for key in keys)
-        expect(max(each.seconds for each in ended) > 5, "The crowd is too small.")
+        ended = await _burst(db.transact(rewrite, key) for key in keys)
+        expect(max(each.seconds for each in ended) > 5, "The burst is too small.")
         expect(_errors(ended).keys() == {None}, f"Requests that fit into their timeouts fail: {_errors(ended)}")
 
     return _in_client(s, program, send_s=SEND_S, timeout=5).end()
 
 
-def crowd_of_watches_starts():
+def burst_of_watches_starts():
     """A router needs three timeouts for all of them."""
     s, count, add = Stage(), 300, WaitingCalls.add
 
@@ -381,15 +381,15 @@ def crowd_of_watches_starts():
 
     async def program(db):
         WaitingCalls.add = add_slowly
-        ended = await _crowd(db.watch(s.a + b"%d" % number) for number in range(count))
+        ended = await _burst(db.watch(s.a + b"%d" % number) for number in range(count))
         WaitingCalls.add = add
         _expect_all(ended)
-        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The burst is too small.")
 
     return _in_client(s, program).end()
 
 
-def crowd_of_long_counts_takes_turns():
+def burst_of_long_counts_takes_turns():
     """The first steps of all fit into one timeout. All steps take three timeouts."""
     s, step_s, counts, keys = Stage(), 0.01, 20, 300
     scan_page, long_calls.STEP_ROWS = Store.scan_page, 10
@@ -401,10 +401,10 @@ def crowd_of_long_counts_takes_turns():
     async def program(db):
         await db.put_many({prefix + b"%d" % number: "" for prefix in (s.a, s.b, s.c) for number in range(keys)})
         Store.scan_page = scan_slowly
-        ended = await _crowd(db.count() for _ in range(counts))
+        ended = await _burst(db.count() for _ in range(counts))
         Store.scan_page = scan_page
         expect(_errors(ended).keys() == {None}, f"Long counts keep others from their turn: {_errors(ended)}")
-        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The burst is too small.")
 
     return _in_client(s, program).end()
 
@@ -422,7 +422,7 @@ def _overload(call_of, rate, *, cancel_s=None, share=0.7):
             backlog.append(db._transport.windows.waiting)
 
         backlog = []
-        ended = await _crowd(map(call, range(int(3 * rate * seconds))), every_s=1 / (3 * rate))
+        ended = await _burst(map(call, range(int(3 * rate * seconds))), every_s=1 / (3 * rate))
         last = ended[-int(0.4 * len(ended)) :]
         times = [each.seconds for each in last if each.error is None] or [0]
         expect(len(times) > share * rate * 0.4 * seconds, f"An overload costs more than the excess: {_errors(last)}")
@@ -456,14 +456,14 @@ def overload_of_a_slow_link_that_the_program_cancels():
     async def program(db):
         network.bytes_per_s[scheduler.current().name] = 400_000
         batches = (_large_batch(db, s.a + b"%d" % (number % 50), value) for number in range(3 * rate * seconds))
-        ended = await _crowd((_within(1, batch) for batch in batches), 1 / (3 * rate))
+        ended = await _burst((_within(1, batch) for batch in batches), 1 / (3 * rate))
         last = _errors(ended[len(ended) // 2 :])
         expect(last[None] > 0.5 * rate * seconds / 2, f"An overload costs more than the excess: {last}")
 
     return _in_client(s, program).end()
 
 
-def overload_from_a_task_that_is_part_of_the_crowd():
+def overload_from_a_task_that_is_part_of_the_burst():
     """It has made a call of its own while others waited, and then starts a task for each new call."""
     s, rate, seconds = Stage(), 1 / (5 * SEND_S), 8 * TIMEOUT_S
 
@@ -471,10 +471,10 @@ def overload_from_a_task_that_is_part_of_the_crowd():
         async def dispatch():
             await asyncio.sleep(0.1)
             await _one_batch(s, db, 0)
-            return await _crowd((_one_batch(s, db, each) for each in range(int(3 * rate * seconds))), 1 / (3 * rate))
+            return await _burst((_one_batch(s, db, each) for each in range(int(3 * rate * seconds))), 1 / (3 * rate))
 
         _, ended = await asyncio.gather(
-            _crowd(_batches(db, s.b, 150)), asyncio.create_task(dispatch(), context=Context())
+            _burst(_batches(db, s.b, 150)), asyncio.create_task(dispatch(), context=Context())
         )
         longest_s = max(each.seconds for each in ended)
         expect(longest_s < 4 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
@@ -491,7 +491,7 @@ def overload_of_a_key_whose_reads_are_quick():
         await asyncio.sleep(0.1)
 
     async def program(db):
-        ended = await _crowd((db.transact(count) for _ in range(rate * seconds)), 1 / rate)
+        ended = await _burst((db.transact(count) for _ in range(rate * seconds)), 1 / rate)
         longest_s = max(each.seconds for each in ended[-4 * rate :])
         expect(longest_s < 2 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
 
@@ -509,7 +509,7 @@ def some_calls_of_a_function_overload_a_key():
             await asyncio.sleep(0.05)
 
     async def program(db):
-        ended = await _crowd((db.transact(order, number) for number in range(rate * seconds)), 1 / rate)
+        ended = await _burst((db.transact(order, number) for number in range(rate * seconds)), 1 / rate)
         _expect_all(ended[::10], "A busy key ends calls that do not need it")
         longest_s = max(each.seconds for each in ended[len(ended) // 2 :])  # by then, the first backlog is cleared
         expect(longest_s < 3 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
@@ -526,7 +526,7 @@ def one_cancelled_call_before_bursts_that_fit():
         await asyncio.gather(*calls, _end_of(_within(0.15, _one_batch(s, db, 50))))
         for _ in range(4):
             await asyncio.sleep(0.5)
-            ended = await _crowd((_one_batch(s, db, number) for number in range(50)), 0.004)
+            ended = await _burst((_one_batch(s, db, number) for number in range(50)), 0.004)
         _expect_all(ended, "A client that keeps up refuses calls")
 
     return _in_client(s, program, send_s=5 * SEND_S).end()
@@ -550,7 +550,7 @@ def overload_of_commits_whose_reads_are_quick():
 
     async def program(db):
         network.bytes_per_s[scheduler.current().name] = 400_000
-        ended = await _crowd((db.transact(rewrite, s.a + b"%d" % number) for number in range(60 * seconds)), 1 / 60)
+        ended = await _burst((db.transact(rewrite, s.a + b"%d" % number) for number in range(60 * seconds)), 1 / 60)
         expect(_errors(ended)[None] > 0.7 * 20 * seconds, f"An overload costs more than the excess: {_errors(ended)}")
         longest_s = max(each.seconds for each in ended)
         expect(longest_s < 5 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
@@ -574,21 +574,21 @@ def many_callers_behind_a_slow_link():
             network.delays_s[name, other] = network.delays_s[other, name] = round_trip_s / 2
         alone = await _end_of(repeat(0))
         for _ in range(2):  # the window grows during the first round trips
-            slowest_s = max(each.seconds for each in await _crowd(map(repeat, range(callers))))
+            slowest_s = max(each.seconds for each in await _burst(map(repeat, range(callers))))
         expect(slowest_s < 2 * alone.seconds, f"The window is too small: {slowest_s:.2f} s, but {alone} alone.")
 
     return _in_client(s, program).end()
 
 
-def _crowd_for_a_frozen_node(*, direct, prompt_s):
+def _burst_for_a_frozen_node(*, direct, prompt_s):
     s = Stage()
 
     async def program(db):
         s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
-        frozen = asyncio.ensure_future(_crowd([*_updates(db, s.a, 400), *_batches(db, s.a, 200)]))
+        frozen = asyncio.ensure_future(_burst([*_updates(db, s.a, 400), *_batches(db, s.a, 200)]))
         for after_s in (0.001, 0.3, 1):
             await asyncio.sleep(after_s)
-            healthy = await _crowd([*_updates(db, s.b, 5), *_batches(db, s.b, 5)])
+            healthy = await _burst([*_updates(db, s.b, 5), *_batches(db, s.b, 5)])
             _expect_prompt(healthy, prompt_s, "A frozen node delays calls that do not need it")
         ended = await frozen
         errors = _errors(ended)
@@ -602,15 +602,15 @@ def _crowd_for_a_frozen_node(*, direct, prompt_s):
     return s.end()
 
 
-def crowd_waits_for_a_frozen_node():
-    return _crowd_for_a_frozen_node(direct=True, prompt_s=0.1)
+def burst_waits_for_a_frozen_node():
+    return _burst_for_a_frozen_node(direct=True, prompt_s=0.1)
 
 
-def crowd_waits_for_a_frozen_node_through_a_router():
-    return _crowd_for_a_frozen_node(direct=False, prompt_s=0.1)
+def burst_waits_for_a_frozen_node_through_a_router():
+    return _burst_for_a_frozen_node(direct=False, prompt_s=0.1)
 
 
-def _put_in_a_crowd(db, prefix, number):
+def _put_in_a_burst(db, prefix, number):
     db._transport.windows.free_bytes = 0  # as behind 4,000 other calls on one key
     return db.put(prefix + b"%d" % number, "x")
 
@@ -620,8 +620,8 @@ def puts_wait_for_a_frozen_node():
 
     async def program(db):
         s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
-        frozen = asyncio.ensure_future(_crowd(_put_in_a_crowd(db, s.a, number) for number in range(200)))
-        healthy = await _crowd((_put_in_a_crowd(db, s.b, number) for number in range(5)), 0.2)
+        frozen = asyncio.ensure_future(_burst(_put_in_a_burst(db, s.a, number) for number in range(200)))
+        healthy = await _burst((_put_in_a_burst(db, s.b, number) for number in range(5)), 0.2)
         _expect_prompt(healthy, 0.1, "A frozen node delays calls that do not need it")
         errors = _errors(ended := await frozen)
         expect(errors[OutcomeUnknown] < 50 < errors[DeadlineExceeded], f"Waiters are sent to a frozen node: {errors}")
@@ -640,7 +640,7 @@ def calls_for_many_nodes_share_a_queue_with_those_for_a_frozen_one():
     async def program(db):
         s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
         busy, frozen, healthy = (_batches(db, *each) for each in [(s.b, 100), (s.a, 400), (s.c, 100)])
-        ended = await _crowd([*busy, *frozen, *healthy])
+        ended = await _burst([*busy, *frozen, *healthy])
         _expect_prompt(ended[:100] + ended[-100:], 0.5, "A frozen node delays calls that do not need it")
 
     with network.without_slow_messages():
@@ -649,7 +649,7 @@ def calls_for_many_nodes_share_a_queue_with_those_for_a_frozen_one():
     return s.end()
 
 
-def _crowd_for_an_unavailable_shard(call, **options):
+def _burst_for_an_unavailable_shard(call, **options):
     """Its node is healthy, and has another shard."""
     s = Stage()
     node = s.node_of(s.a)
@@ -659,22 +659,22 @@ def _crowd_for_an_unavailable_shard(call, **options):
     up = next(prefix for prefix in others if s.shard_of(prefix) != s.shard_of(down))
 
     async def program(db):
-        await _crowd(call(db, up, number) for number in range(50))  # it fetches routes
+        await _burst(call(db, up, number) for number in range(50))  # it fetches routes
         machine, shard = s.cluster.machines[node], s.shard_of(down)
         ownership = machine.process._ownership
         tablet, ownership.serve = ownership.tablet_of(shard.id, shard.epoch), lambda *_, **__: None
         machine.loop.call_soon(ownership.refuse, shard.id, "It is damaged.")
-        stuck = asyncio.ensure_future(_crowd(call(db, down, number) for number in range(400)))
+        stuck = asyncio.ensure_future(_burst(call(db, down, number) for number in range(400)))
         for after_s in (0.001, 0.3, 1):
             await asyncio.sleep(after_s)
-            healthy = await _crowd(call(db, up, number) for number in range(5))
+            healthy = await _burst(call(db, up, number) for number in range(5))
             _expect_prompt(healthy, 0.3, "An unavailable shard delays calls that do not need it")
         ended = await stuck
         expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.3, "A queue that stands still keeps its waiters.")
         expect(_errors(ended).keys() == {ShardUnavailable}, f"An outage has another error: {_errors(ended)}")
         del ownership.serve
         machine.loop.call_soon(ownership.serve, shard.id, shard.epoch, tablet)
-        _expect_all(await _crowd(call(db, down, number) for number in range(50)))
+        _expect_all(await _burst(call(db, down, number) for number in range(50)))
 
     with network.without_slow_messages():
         return _in_client(s, program, **options).end()
@@ -689,34 +689,34 @@ def _update_in(db, prefix, number):
 
 
 def batches_wait_for_an_unavailable_shard():
-    return _crowd_for_an_unavailable_shard(_batch_in)
+    return _burst_for_an_unavailable_shard(_batch_in)
 
 
 def batches_wait_for_an_unavailable_shard_through_a_router():
-    return _crowd_for_an_unavailable_shard(_batch_in, direct=False)
+    return _burst_for_an_unavailable_shard(_batch_in, direct=False)
 
 
 def puts_wait_for_an_unavailable_shard():
-    return _crowd_for_an_unavailable_shard(_put_in_a_crowd)
+    return _burst_for_an_unavailable_shard(_put_in_a_burst)
 
 
 def transactions_wait_for_an_unavailable_shard():
-    return _crowd_for_an_unavailable_shard(_update_in)
+    return _burst_for_an_unavailable_shard(_update_in)
 
 
 def transactions_wait_for_an_unavailable_shard_through_a_router():
-    return _crowd_for_an_unavailable_shard(_update_in, direct=False)
+    return _burst_for_an_unavailable_shard(_update_in, direct=False)
 
 
 def counts_wait_for_an_unavailable_shard():
-    return _crowd_for_an_unavailable_shard(lambda db, prefix, number: db.count(prefix=prefix + b"%d" % number))
+    return _burst_for_an_unavailable_shard(lambda db, prefix, number: db.count(prefix=prefix + b"%d" % number))
 
 
-def crowd_finds_no_router():
+def burst_finds_no_router():
     s = Stage()
 
     async def program(db):
-        errors = _errors(await _crowd([*_batches(db, s.a, 100), *_updates(db, s.a, 100)]))
+        errors = _errors(await _burst([*_batches(db, s.a, 100), *_updates(db, s.a, 100)]))
         expect(errors.keys() == {RouterUnavailable}, f"An outage has another error: {errors}")
 
     for router in ("router-1", "router-2"):
@@ -726,7 +726,7 @@ def crowd_finds_no_router():
     return s.end()
 
 
-def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=16, share=0.8, cancel_s=None):
+def _burst_on_two_keys(*, every=0.0, start_s=0.001, work_s=16, share=0.8, cancel_s=None):
     """Calls for `work_s` must commit at this `share` of the peak, or in a burst all, at that of 64 callers.
 
     `every`: the time between two calls, in commits. `start_s`: the CPU time in which the program starts a call.
@@ -745,12 +745,12 @@ def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=16, share=0.8, cancel
             for _ in range(rounds):
                 await db.transact(_increase, s.a, s.b)
 
-        rate = callers * rounds / max(each.seconds for each in await _crowd(repeat() for _ in range(callers)))
+        rate = callers * rounds / max(each.seconds for each in await _burst(repeat() for _ in range(callers)))
         calls, started_at = [start() for _ in range(int(rate * work_s))], peek()
-        crowd = asyncio.ensure_future(_crowd(calls, every / rate))
+        burst = asyncio.ensure_future(_burst(calls, every / rate))
         await asyncio.sleep(1.5 + len(calls) * start_s)
-        others = await _crowd([*_updates(db, s.c, 3), db.transact(read)])
-        errors = _errors(await crowd)
+        others = await _burst([*_updates(db, s.c, 3), db.transact(read)])
+        errors = _errors(await burst)
         fitting = rate * (peek() - started_at - len(calls) * start_s)
         expect(errors[None] > share * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
         allowed = {None, Overloaded, TimeoutError} if every else {None}
@@ -765,29 +765,29 @@ def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=16, share=0.8, cancel
     return _in_client(s, program, send_s=2 * SEND_S).end()
 
 
-def crowd_on_two_keys_comes_at_once():
-    return _crowd_on_two_keys()
+def burst_on_two_keys_comes_at_once():
+    return _burst_on_two_keys()
 
 
-def crowd_on_two_keys_takes_seconds_to_start():
-    return _crowd_on_two_keys(start_s=0.01)
+def burst_on_two_keys_takes_seconds_to_start():
+    return _burst_on_two_keys(start_s=0.01)
 
 
-def crowd_on_two_keys_comes_at_three_times_their_rate():
-    return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.7)
+def burst_on_two_keys_comes_at_three_times_their_rate():
+    return _burst_on_two_keys(every=1 / 3, work_s=30, share=0.7)
 
 
-def crowd_on_two_keys_is_cancelled_after_a_second():
-    return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.5, cancel_s=1)
+def burst_on_two_keys_is_cancelled_after_a_second():
+    return _burst_on_two_keys(every=1 / 3, work_s=30, share=0.5, cancel_s=1)
 
 
-def _crowd_of_transfers(function, *, calls, accounts, keys):
+def _burst_of_transfers(function, *, calls, accounts, keys):
     """The queue of each key is short, but the keys of the calls form chains."""
     s = Stage()
     names = [(s.a, s.b, s.c)[number % 3] + b"%d" % number for number in range(accounts)]
 
     async def program(db):
-        _expect_all(await _crowd([db.transact(function, *rng.sample(names, keys)) for _ in range(calls)]))
+        _expect_all(await _burst([db.transact(function, *rng.sample(names, keys)) for _ in range(calls)]))
         total = sum(int(value or 0) for value in (await db.get_many(names)).values())
         expect(total == calls * keys, "The accounts are wrong.")
 
@@ -799,16 +799,16 @@ async def _increase_each(tx, *keys):
         await tx.incr(key)
 
 
-def crowd_of_transfers_between_many_accounts():
+def burst_of_transfers_between_many_accounts():
     """Most first attempts end before they write, so their reservations are shared."""
-    return _crowd_of_transfers(_increase, calls=500, accounts=120, keys=2)
+    return _burst_of_transfers(_increase, calls=500, accounts=120, keys=2)
 
 
-def crowd_of_transfers_between_three_of_a_few_accounts():
-    return _crowd_of_transfers(_increase_each, calls=300, accounts=20, keys=3)
+def burst_of_transfers_between_three_of_a_few_accounts():
+    return _burst_of_transfers(_increase_each, calls=300, accounts=20, keys=3)
 
 
-def crowd_on_one_key_reads_inside_a_lock_of_the_program():
+def burst_on_one_key_reads_inside_a_lock_of_the_program():
     """The holder of the key waits for the lock, which a call holds while its first read waits."""
     s = Stage()
 
@@ -818,13 +818,13 @@ def crowd_on_one_key_reads_inside_a_lock_of_the_program():
                 await _increase(tx, s.a)
 
         lock = asyncio.Lock()
-        ended = await _crowd(db.transact(count) for _ in range(200))
+        ended = await _burst(db.transact(count) for _ in range(200))
         _expect_all(ended, "The holder of a key waits behind those that wait for it")
 
     return _in_client(s, program, timeout=5).end()
 
 
-def crowd_of_slow_functions_on_one_key():
+def burst_of_slow_functions_on_one_key():
     """The few reservations that wait at the node take longer than a timeout."""
     s = Stage()
 
@@ -833,12 +833,12 @@ def crowd_of_slow_functions_on_one_key():
         await asyncio.sleep(TIMEOUT_S / 3)
 
     async def program(db):
-        _expect_all(await _crowd(db.transact(count) for _ in range(12)))
+        _expect_all(await _burst(db.transact(count) for _ in range(12)))
 
     return _in_client(s, program).end()
 
 
-def _crowd_waits_for_held_keys(write, times=1, **options):
+def _burst_waits_for_held_keys(write, times=1, **options):
     """Another client holds 60 keys in one slow transaction. `write` gets two, of which the last is always the same."""
     s = Stage()
     keys = [s.a + b"%d" % number for number in range(60)]
@@ -857,10 +857,10 @@ def _crowd_waits_for_held_keys(write, times=1, **options):
             is_first, is_held = [False, False, True], asyncio.Event()
             holder = asyncio.ensure_future(other.transact(hold))
             await is_held.wait()
-            crowd = asyncio.ensure_future(_crowd(write(db, key, keys[0]) for key in times * keys))
+            burst = asyncio.ensure_future(_burst(write(db, key, keys[0]) for key in times * keys))
             await asyncio.sleep(0.05)
-            free = await _crowd(write(db, s.a + b"free%d" % number, s.a + b"first%d" % number) for number in range(3))
-            _expect_all([*await crowd, *free])
+            free = await _burst(write(db, s.a + b"free%d" % number, s.a + b"first%d" % number) for number in range(3))
+            _expect_all([*await burst, *free])
             _expect_prompt(free, 0.7, "Busy keys delay others")
             await holder
 
@@ -868,7 +868,7 @@ def _crowd_waits_for_held_keys(write, times=1, **options):
         return _in_client(s, program, timeout=5, **options).end()
 
 
-def crowd_of_transfers_needs_a_key_that_another_program_holds():
+def burst_of_transfers_needs_a_key_that_another_program_holds():
     s, timeout_s = Stage(), 0.5
     keys = [s.b + b"%d" % number for number in range(20)]
 
@@ -886,9 +886,9 @@ def crowd_of_transfers_needs_a_key_that_another_program_holds():
             is_first, is_held = [False, False, True], asyncio.Event()
             holder = asyncio.ensure_future(other.transact(hold))
             await is_held.wait()
-            ended = await _crowd(db.transact(_increase_each, key, s.a, timeout=timeout_s) for key in 5 * keys)
+            ended = await _burst(db.transact(_increase_each, key, s.a, timeout=timeout_s) for key in 5 * keys)
             longest_s = max(each.seconds for each in ended)
-            expect(longest_s < 3 * timeout_s, f"A crowd waits for a held key for {longest_s:.1f} s.")
+            expect(longest_s < 3 * timeout_s, f"A burst waits for a held key for {longest_s:.1f} s.")
             expect(_errors(ended).keys() == {TransactionConflict}, f"A held key has another error: {_errors(ended)}")
             await holder
 
@@ -900,23 +900,23 @@ def commits_wait_for_many_different_keys():
     async def overwrite(tx, key):
         tx.put(key, "x")
 
-    return _crowd_waits_for_held_keys(lambda db, key, _: db.transact(overwrite, key))
+    return _burst_waits_for_held_keys(lambda db, key, _: db.transact(overwrite, key))
 
 
 def batches_wait_for_many_different_keys():
-    return _crowd_waits_for_held_keys(lambda db, key, _: db.put_many({key: "1", key + b"+": ""}))
+    return _burst_waits_for_held_keys(lambda db, key, _: db.put_many({key: "1", key + b"+": ""}))
 
 
 def batches_wait_for_many_different_keys_through_a_router():
-    return _crowd_waits_for_held_keys(lambda db, key, _: db.put_many({key: "1", key + b"+": ""}), direct=False)
+    return _burst_waits_for_held_keys(lambda db, key, _: db.put_many({key: "1", key + b"+": ""}), direct=False)
 
 
 def batches_wait_for_one_key():
     """They are too many to be refused one by one."""
-    return _crowd_waits_for_held_keys(lambda db, key, same: db.put_many({same: "1", key + b"+": ""}), times=25)
+    return _burst_waits_for_held_keys(lambda db, key, same: db.put_many({same: "1", key + b"+": ""}), times=25)
 
 
-def _crowd_of_blind_commits(keys_of, count=300, **options):
+def _burst_of_blind_commits(keys_of, count=300, **options):
     s = Stage(sync_s=0.005)
 
     async def overwrite(tx, number):
@@ -924,28 +924,28 @@ def _crowd_of_blind_commits(keys_of, count=300, **options):
 
     async def program(db):
         calls = [db.transact(overwrite, number) for number in range(count)]
-        blind = asyncio.ensure_future(_crowd(calls))
+        blind = asyncio.ensure_future(_burst(calls))
         await asyncio.sleep(1)
-        others = await _crowd(db.transact(_increase, s.a + b"%d" % number, s.b + b"-%d" % number) for number in (0, 1))
+        others = await _burst(db.transact(_increase, s.a + b"%d" % number, s.b + b"-%d" % number) for number in (0, 1))
         expect(all(not each.error and each.seconds < 0.6 for each in others), f"A busy key delays others: {others}")
-        expect(not blind.done(), "The crowd is too small.")
+        expect(not blind.done(), "The burst is too small.")
         errors = _errors(await blind)
-        expect(errors.keys() == {None}, "A crowd that fits into its timeouts fails.")
+        expect(errors.keys() == {None}, "A burst that fits into its timeouts fails.")
 
     return _in_client(s, program, **options or {"timeout": 10}).end()
 
 
-def crowd_of_blind_commits_on_one_key_delays_no_other():
-    return _crowd_of_blind_commits(lambda s, number: [s.a, s.b])
+def burst_of_blind_commits_on_one_key_delays_no_other():
+    return _burst_of_blind_commits(lambda s, number: [s.a, s.b])
 
 
-def large_crowd_of_blind_commits_on_one_key_delays_no_other():
+def large_burst_of_blind_commits_on_one_key_delays_no_other():
     """It is larger than a window becomes."""
-    return _crowd_of_blind_commits(lambda s, number: [s.a, s.b], 600, timeout=5)
+    return _burst_of_blind_commits(lambda s, number: [s.a, s.b], 600, timeout=5)
 
 
-def crowd_of_commits_that_share_their_second_key_delays_no_other():
-    return _crowd_of_blind_commits(lambda s, number: [s.a + b"/%d" % number, s.a + b"last", s.b + b"/%d" % number])
+def burst_of_commits_that_share_their_second_key_delays_no_other():
+    return _burst_of_blind_commits(lambda s, number: [s.a + b"/%d" % number, s.a + b"last", s.b + b"/%d" % number])
 
 
 def holder_of_a_busy_key_reads_it_in_a_nested_transaction():
@@ -960,7 +960,7 @@ def holder_of_a_busy_key_reads_it_in_a_nested_transaction():
             else:
                 await tx.get(s.a)
 
-        errors = _errors(await _crowd(db.transact(step, True) for _ in range(100)))
+        errors = _errors(await _burst(db.transact(step, True) for _ in range(100)))
         expect(errors.keys() == {None}, f"The holder of a key waits behind those that wait for it: {errors}")
 
     return _in_client(s, program).end()
@@ -981,7 +981,7 @@ def holder_of_a_busy_key_waits_for_a_task_that_reads_it():
         async def read():
             await db.transact(step, False)
 
-        errors = _errors(await _crowd(db.transact(step, True) for _ in range(60)))
+        errors = _errors(await _burst(db.transact(step, True) for _ in range(60)))
         expect(errors.keys() == {None}, f"The holder of a key waits behind those that wait for it: {errors}")
 
     return _in_client(s, program, timeout=5).end()
@@ -995,18 +995,18 @@ def hurried_readers_of_a_busy_key_share_a_function_with_its_writers():
 
     async def program(db):
         calls = [db.transact(step, True) for _ in range(400)]
-        writers = asyncio.ensure_future(_crowd(calls))
+        writers = asyncio.ensure_future(_burst(calls))
         await asyncio.sleep(0.7)
-        errors = _errors(await _crowd((db.transact(step, False, timeout=0.5) for _ in range(20)), 0.01))
+        errors = _errors(await _burst((db.transact(step, False, timeout=0.5) for _ in range(20)), 0.01))
         expect(errors.keys() == {None}, f"Calls that only read a busy key fail: {errors}")
-        expect(not writers.done(), "The crowd is too small.")
+        expect(not writers.done(), "The burst is too small.")
         await writers
 
     return _in_client(s, program, send_s=SEND_S, timeout=5).end()
 
 
-def job_keeps_its_lease_beside_a_crowd():
-    """It is taken, renewed and finished while a crowd waits for longer than its lease."""
+def job_keeps_its_lease_beside_a_burst():
+    """It is taken, renewed and finished while a burst waits for longer than its lease."""
     s, lease_s = Stage(), 4
 
     async def program(db):
@@ -1022,9 +1022,9 @@ def job_keeps_its_lease_beside_a_crowd():
         key = queue._store.keys.payloads
         prefix = next(each for each in (s.a, s.b, s.c) if s.node_of(each) == s.node_of(key))
         reads = [db.get_many([prefix + b"%d" % number, prefix]) for number in range(3000)]
-        crowd = asyncio.ensure_future(_crowd([*reads, *_batches(db, prefix, 3000)]))
+        burst = asyncio.ensure_future(_burst([*reads, *_batches(db, prefix, 3000)]))
         ended = await _end_of(work(), after_s=0.1)
-        expect(ended.error is None and not crowd.done(), f"A job waits until its lease has ended: {ended}")
-        await crowd
+        expect(ended.error is None and not burst.done(), f"A job waits until its lease has ended: {ended}")
+        await burst
 
     return _in_client(s, program, send_s=SEND_S).end()

@@ -1,4 +1,4 @@
-"""Flow control of `AsyncClient`: a crowd of calls waits in the client, unsent, and not in a server.
+"""Flow control of `AsyncClient`: a burst of calls waits in the client, unsent, and not in a server.
 
     window             limits the unanswered bytes of requests that are alike, and keeps the others in a queue
     windows            which window a request needs; the order of reservations that clash

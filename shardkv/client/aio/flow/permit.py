@@ -47,7 +47,7 @@ class Permit(msgspec.Struct, eq=False):
 
     def __post_init__(self) -> None:
         self.taken_in = self.windows.tick()
-        self.is_brief = self.name.obstacle is None and self.window.is_crowded
+        self.is_brief = self.name.obstacle is None and self.window.is_half_full
         sent = self.windows.sent_keys[self.name.kind]
         for key in self.keys:
             sent[key] = sent.get(key, 0) + 1

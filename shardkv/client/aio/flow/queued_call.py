@@ -3,7 +3,7 @@
 Invariant: the timeout of a request begins when it has its permit.
 
 The garbage collector visits all objects of a waiting call again and again, and that can be most of the cost of a large
-crowd. So a wait has few coroutines, and calls that are alike share the name of their window.
+burst. So a wait has few coroutines, and calls that are alike share the name of their window.
 """
 
 import asyncio
@@ -106,7 +106,7 @@ class QueuedCall:
         return self._windows.open(name, self._timeout_s, 0)
 
     def _permit_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Permit:
-        """In the window of a key, only that key counts. Otherwise a crowd would soon have a window for each key."""
+        """In the window of a key, only that key counts. Otherwise a burst would soon have a window for each key."""
         permit = Permit(self._windows, name, window, cost, (name.obstacle,) if type(name.obstacle) is bytes else keys)
         PERMIT.set(permit)
         self._age.keep()

@@ -128,7 +128,7 @@ class QueuedWatch(QueuedCall):
         alike = Read(0, 0, 0, None, [start]) if is_one_key(start, stop) else Count(start, stop)
         permit = await self._take(QueuedWatch, alike, REQUEST_BYTES, type(alike), ())
         try:
-            await asyncio.sleep(0)  # the program may be starting a crowd, which is no part of the timeout
+            await asyncio.sleep(0)  # the program may be starting a burst, which is no part of the timeout
             yield permit
         except BaseException as error:
             self._end(permit, error)

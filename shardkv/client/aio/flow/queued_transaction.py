@@ -6,7 +6,7 @@
     any reservation                                    then waits for earlier ones that clash
     a read of a key whose queue has waiters             waits for the other such reads of its function, one at a time
     a commit that has read and changed such a key      conflicts without being sent
-    a commit that finds a key in use, in a crowd       is refused by its node, and moves to the window of that key
+    a commit that finds a key in use, in a burst       is refused by its node, and moves to the window of that key
 
 Invariants: a first attempt never waits behind reservations; a transaction that has a reservation never waits.
 """
@@ -73,7 +73,7 @@ class QueuedTransaction(QueuedCall):
             self._note_wait(since, now())
             raise
         self._may_hold |= _is_reservation(request)
-        self._retries.is_in_crowd |= bool(self._queues or self._windows.waiting)
+        self._retries.is_in_burst |= bool(self._queues or self._windows.waiting)
         self._has_shared_key = permit.name.obstacle is not None
         permit.mark(request)
         try:

@@ -29,7 +29,7 @@ def now() -> float:
 
 
 class LoopTick(msgspec.Struct, eq=False, gc=False):
-    """One iteration of the event loop. A program may take seconds to start a crowd in it, and sends nothing by then."""
+    """One iteration of the event loop. A program may take seconds to start a burst in it, and sends nothing by then."""
 
     ended_at: float = inf
 
@@ -102,7 +102,7 @@ class Window:
         return True
 
     @property
-    def is_crowded(self) -> bool:
+    def is_half_full(self) -> bool:
         """Whether the requests that have permits fill half of the window."""
         return 2 * self.load >= self._size
 
@@ -141,7 +141,7 @@ class Window:
             self._size = max(1, self._size - cost // 2)
         elif took_s > min(2 * self._fastest_s + DELAY_TARGET_S, self._patience_s):
             self._size = max(min(self._size, self._first_size), self._size - cost // 2)
-        elif self.is_crowded:
+        elif self.is_half_full:
             self._size += cost
 
     def note_overload(self, cost: int) -> None:

@@ -33,7 +33,7 @@ from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from tests.worlds.waiting import async_until
 
 NEVER_S = 1000
-CROWD = 50
+BURST = 50
 
 
 @dataclass
@@ -160,7 +160,7 @@ async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
         db._transport.windows.queue_timeout_s = 0.02
     else:
         db._timeout_s = 0.02
-    db._run_one = lambda call, timeout, run=db._run_one: run(call, 60)  # single keys, which wait only in a crowd
+    db._run_one = lambda call, timeout, run=db._run_one: run(call, 60)  # single keys, which wait only in a burst
     async with db:
         with pytest.raises(error, match="had no effect"):
             await CALLS[name](db)
@@ -200,7 +200,7 @@ async def test_every_kind_of_call_waits_in_a_window(db, monkeypatch):
         import_module(module.name)
     monkeypatch.setattr(AsyncTransport, "exchange", note_permits)
     async with db:
-        db._transport.windows.free_bytes = 0  # as in a crowd
+        db._transport.windows.free_bytes = 0  # as in a burst
         for call in *(CALLS[name] for name in CALLS if name != "overlapping reads"), in_a_snapshot, read_a_partition:
             await call(db)
         await db.transact(lambda tx: tx.get("key"))
@@ -221,7 +221,7 @@ async def test_every_kind_of_call_waits_in_a_window(db, monkeypatch):
     assert not without_permit
 
 
-async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
+async def test_calls_on_one_key_wait_only_in_a_large_burst(db):
     async with db:
         await asyncio.gather(*(db.put(f"key:{number}", "") for number in range(1000)))
         assert not db._transport.windows.by_name
@@ -254,7 +254,7 @@ async def test_a_call_on_one_key_waits_with_few_objects(db, name):
 
     async with db:
         await db.ping()
-        db._transport.windows.free_bytes = 0  # as in a crowd
+        db._transport.windows.free_bytes = 0  # as in a burst
         release = asyncio.Future()
         bare, idle = await objects_of(wait)
         waiting, calls = await objects_of(lambda: ON_ONE_KEY[name](db))
@@ -339,12 +339,12 @@ async def test_replies_that_exceed_what_a_server_buffers_arrive_over_a_slow_link
 async def test_batches_that_repeat_their_keys_share_a_window(db):
     """With a window for each key, nothing would limit their sum."""
     async with db:
-        await asyncio.gather(*(db.put_many({f"key:{number % 20}": "", "last": ""}) for number in range(CROWD)))
+        await asyncio.gather(*(db.put_many({f"key:{number % 20}": "", "last": ""}) for number in range(BURST)))
         assert [name for name in db._transport.windows.by_name if isinstance(name.obstacle, bytes)] == []
 
 
 async def test_functions_may_wait_for_each_other_and_nest(db):
-    barrier = asyncio.Barrier(CROWD)
+    barrier = asyncio.Barrier(BURST)
 
     async def inner(tx, number):
         tx.put(f"inner:{number}", "")
@@ -356,8 +356,8 @@ async def test_functions_may_wait_for_each_other_and_nest(db):
         await db.transact(inner, number)
 
     async with db:
-        await asyncio.gather(*(db.transact(outer, number, iter([True])) for number in range(CROWD)))
-        assert await db.count(prefix="inner:") == CROWD
+        await asyncio.gather(*(db.transact(outer, number, iter([True])) for number in range(BURST)))
+        assert await db.count(prefix="inner:") == BURST
     assert db._transport.windows.are_empty
 
 
@@ -366,8 +366,8 @@ async def test_calls_that_are_cancelled_at_any_step_leave_no_permit_taken(db, na
     start = (CALLS | ON_ONE_KEY)[name]
     async with db:
         await start(db)
-        db._transport.windows.free_bytes = 0  # as in a crowd
-        calls = [asyncio.ensure_future(start(db)) for _ in range(CROWD)]
+        db._transport.windows.free_bytes = 0  # as in a burst
+        calls = [asyncio.ensure_future(start(db)) for _ in range(BURST)]
         for call in calls[::2] + calls[1::2]:
             call.cancel()
             await asyncio.sleep(0)
@@ -379,7 +379,7 @@ async def test_calls_that_are_cancelled_at_any_step_leave_no_permit_taken(db, na
 
 async def test_closing_ends_the_calls_that_wait(db):
     await db.ping()
-    calls = asyncio.gather(*(db.count() for _ in range(CROWD)), return_exceptions=True)
+    calls = asyncio.gather(*(db.count() for _ in range(BURST)), return_exceptions=True)
     await asyncio.sleep(0)
     await db.close()
     assert {type(result) for result in await calls} - {int} == {ClientClosed}
@@ -475,10 +475,10 @@ async def test_the_queue_timeout_behind_a_reservation_that_clashes_is_a_conflict
 
 @pytest.fixture
 def conflict_after_a_timeout():
-    """Run the next attempt of a call in a crowd. It reads some keys, and conflicts on the last."""
+    """Run the next attempt of a call in a burst. It reads some keys, and conflicts on the last."""
     now, backend = [0], Mock(release=tuple, reserve=lambda *_: (yield from ()) or True)
     retries = Retries(backend, Limits(), 1, lambda: now[0], lambda: Mock(footprint=Footprint(10), has_ended=True))
-    retries.is_in_crowd = True
+    retries.is_in_burst = True
 
     def run(*keys, writes):
         with pytest.raises(StopIteration) as begun:
@@ -492,7 +492,7 @@ def conflict_after_a_timeout():
     return run
 
 
-def test_in_a_crowd_only_conflicts_on_keys_that_were_not_reserved_restart_the_timeout(conflict_after_a_timeout):
+def test_in_a_burst_only_conflicts_on_keys_that_were_not_reserved_restart_the_timeout(conflict_after_a_timeout):
     for keys in [b"a"], [b"a", b"b"], [b"a", b"b", b"c"]:
         conflict_after_a_timeout(*keys, writes=False)
         conflict_after_a_timeout(*keys, writes=True)
@@ -500,7 +500,7 @@ def test_in_a_crowd_only_conflicts_on_keys_that_were_not_reserved_restart_the_ti
         conflict_after_a_timeout(b"c", b"b", b"a", writes=True)
 
 
-def test_in_a_crowd_a_call_that_uses_another_key_in_each_attempt_still_times_out(conflict_after_a_timeout):
+def test_in_a_burst_a_call_that_uses_another_key_in_each_attempt_still_times_out(conflict_after_a_timeout):
     for second in range(4):
         conflict_after_a_timeout(b"hits:%d" % second, writes=True)
     with pytest.raises(TransactionConflict, match="5 attempts"):
