@@ -2,7 +2,7 @@
 
     channel, dial, overlap        a connection that reconnects, and how it is opened
     single_call                   one request on a connection of its own
-    restraint                     keeps back what an overloaded node would only refuse
+    client_throttle               keeps back what an overloaded node would only refuse
     port_states                   whether the ports of a machine can be reached
     tls, tls_transport, chains    encryption and certificates
     security, passwords           rights, password hashes, the creation of certificates; checking logins

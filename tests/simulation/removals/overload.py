@@ -8,7 +8,7 @@ from shardkv.client.aio.flow.window import Window
 from shardkv.client.aio.flow.windows import Windows, measure
 from shardkv.client.aio.request_batcher import RequestBatcher, SentFrame
 from shardkv.transactions.retries import Retries
-from shardkv.transport.restraint import Restraint
+from shardkv.transport.client_throttle import Throttle
 from shardkv.transport.serving.admission.open_requests import OpenRequests
 from shardkv.transport.serving.admission.wait_queue import WaitQueue
 from shardkv.transport.serving.admission.waiting_room import WaitingRoom
@@ -47,8 +47,8 @@ OVERLOAD_REMOVALS = {
     "O4": (READS, LATE, (FrameConnection.collect, "rows_max = inf", "pass")),
     "O5": (READS, "is refused", (WaitQueue._takes_late, "entry.needed_max_s", "inf")),
     "O6": (SPARING, "must refuse", (WaitQueue._rank, "rank_of(request) if", "0.0 if")),
-    "O7": (SPARING, "must refuse", (Restraint.admits, "return ", "return True or ")),
-    "O7/router": ("router_spares_an_overloaded_node", "must refuse", (Restraint.admits, "return ", "return True or ")),
+    "O7": (SPARING, "must refuse", (Throttle.admits, "return ", "return True or ")),
+    "O7/router": ("router_spares_an_overloaded_node", "must refuse", (Throttle.admits, "return ", "return True or ")),
     "O8": ("quick_calls_beside_commits_with_a_slow_node", QUICK, _COUNTS_AS_LOAD),
     "O9/queue": (HUNG, UNSTARTED, (WriteQueue.add, "self._alarm.set(", "(")),
     "O9/margin": (HUNG, UNSTARTED, (FrameConnection.collect, "and self._server.keeps_margin", "and False")),

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from shardkv.base.hybrid_clock import COUNTER_BITS
-from shardkv.transport.restraint import Restraint
+from shardkv.transport.client_throttle import Throttle
 from shardkv.transport.serving.admission.load_limits import Freshness
 from shardkv.transport.serving.admission.stages import QUEUEING_S, Stage, TimedStage
 from shardkv.transport.serving.admission.wait_queue import PASSING_SHORT_MAX, WaitQueue, caller_of
@@ -142,11 +142,11 @@ def test_refusals_rank_the_requests_but_a_pause_of_the_process_does_not(queue, n
 
 
 def test_a_sender_that_gets_only_refusals_keeps_back_more():
-    restraint = Restraint(None)
-    assert restraint.admits(0.9)
+    throttle = Throttle(None)
+    assert throttle.admits(0.9)
     for _ in range(30):
-        restraint.note_refusal(deadline=1, rank=0.1)
-    assert restraint.admits(0.1) and not restraint.admits(0.2)
+        throttle.note_refusal(deadline=1, rank=0.1)
+    assert throttle.admits(0.1) and not throttle.admits(0.2)
 
 
 def settled_limit(seconds_for, slack_s=0.0):

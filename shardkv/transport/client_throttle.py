@@ -1,4 +1,4 @@
-"""`Restraint`: a client or router keeps back the requests that an overloaded node would only refuse.
+"""`Throttle`: a client or router keeps back the requests that an overloaded node would only refuse.
 
 Reading and refusing a request costs a node CPU time too. At five times its capacity, little would be left for the work.
 So while a node reports a lasting overload, it gets only a multiple of what it answers. Those are the requests that it
@@ -24,12 +24,12 @@ ANSWER_WEIGHT = 0.15
 """Weight of the newest answer in the average."""
 
 
-def asks_for_restraint(refusal: Refused) -> bool:
+def asks_for_throttling(refusal: Refused) -> bool:
     """Return whether a server has long had too many requests of this kind, whichever their shards."""
     return refusal.code == Overloaded.code and refusal.detail.get("lasting") is True
 
 
-class Restraint:
+class Throttle:
     """Which requests of one kind a node gets, from its first `refusal` on."""
 
     def __init__(self, refusal: Refused) -> None:
@@ -53,8 +53,8 @@ class Restraint:
         return rank < max(SENT_SHARE_MIN, SENT_PER_ANSWER * self._answered_share)
 
 
-class Restraints(dict[tuple[Channel, int, Work | None, bool], Restraint]):
-    """The restraints of one sender: by node, caller, kind of work, and whether the requests are short."""
+class Throttles(dict[tuple[Channel, int, Work | None, bool], Throttle]):
+    """The throttles of one sender: by node, caller, kind of work, and whether the requests are short."""
 
     def refusal_of(self, channel: Channel, request: Request) -> Refused | None:
         """Return the refusal of an overloaded node, if this request would only get it too."""
@@ -62,19 +62,19 @@ class Restraints(dict[tuple[Channel, int, Work | None, bool], Restraint]):
         key = channel, request.ctx, work_of(request), is_short(request)
         for ended in [key for key, each in self.items() if each.has_ended(now)]:
             del self[ended]
-        restraint = self.get(key)
-        if restraint is None or (type(request) is Write and request.again):  # that asks for an unknown outcome
+        throttle = self.get(key)
+        if throttle is None or (type(request) is Write and request.again):  # that asks for an unknown outcome
             return None
         if not channel.awaits_replies:  # the node may have nothing to do
             return None
         request.clock = sender_clock()
-        return None if restraint.admits(rank_of(request)) else restraint.refusal
+        return None if throttle.admits(rank_of(request)) else throttle.refusal
 
     def note_reply(self, channel: Channel, request: Request, reply: Reply | ShardKVError, deadline: float) -> None:
         key = channel, request.ctx, work_of(request), is_short(request)
         if isinstance(reply, Refused):
             # A router also passes on the refusals of one node, and calls for the others must not suffer.
-            if channel.remote is not None and channel.remote.role == "node" and asks_for_restraint(reply):
-                self.setdefault(key, Restraint(reply)).note_refusal(deadline, rank_of(request))
+            if channel.remote is not None and channel.remote.role == "node" and asks_for_throttling(reply):
+                self.setdefault(key, Throttle(reply)).note_refusal(deadline, rank_of(request))
         elif key in self and not isinstance(reply, ShardKVError):
             self[key].note_answer(rank_of(request))
