@@ -13,7 +13,7 @@ from shardkv.errors import Overloaded
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.servers.config import RouterSection
 from shardkv.transport.serving.admission import memory_budget
-from shardkv.transport.serving.admission.memory_budget import Allotment
+from shardkv.transport.serving.admission.memory_budget import MemoryGrant
 from shardkv.transport.serving.admission.stages import Stage
 from shardkv.transport.serving.server import Server
 from shardkv.wire.checks import PUT
@@ -59,9 +59,9 @@ async def routing(*nodes, limits=DEFAULT_LIMITS, **options):
 
 
 def fill(pool):
-    allotment = Allotment(pool, None)
-    allotment.take(pool.limit)
-    return allotment
+    grant = MemoryGrant(pool, None)
+    grant.take(pool.limit)
+    return grant
 
 
 def resp(*words):
@@ -150,7 +150,7 @@ async def test_a_command_that_a_busy_node_starts_late_gets_its_whole_timeout():
 @pytest.mark.long
 async def test_a_nodes_refusal_arrives_before_the_router_gives_up():
     async with router_world(node := Node("node-1")) as world:
-        node.server.room.set_stage("writes", Stage("writes", 0))
+        node.server.waiting_room.set_stage("writes", Stage("writes", 0))
         long = write(b"a")
         long.values = [bytes(10_000)]  # a small one would pass the full stage (O2)
         (caller,) = world.send(long, timeout_s=2)
@@ -329,7 +329,7 @@ async def test_a_command_that_a_stalled_shard_has_no_room_for_is_sent_again(monk
 async def test_long_commands_arrive_side_by_side_in_a_busy_pool(command):
     async with routing(Node("node-1")) as (server, port):
         server.memory.resize(32 * MIB)
-        taken = Allotment(server.memory.requests, None)
+        taken = MemoryGrant(server.memory.requests, None)
         taken.take(4 * MIB)
         clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(4)]
         for _, writer in clients:
@@ -354,7 +354,7 @@ async def test_a_slow_command_waits_in_a_file(tmp_path, command, ends):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(command[:200_000])
         await async_until(lambda: sum(each.arrived_bytes or 0 for each in server.connections) == 200_000)
-        taken, waiting = (Allotment(pool, Mock(moved_bytes=lambda _: None)) for _ in range(2))
+        taken, waiting = (MemoryGrant(pool, Mock(moved_bytes=lambda _: None)) for _ in range(2))
         taken.take(pool.limit)
         pool.wait(waiting, 1, "other", waiting.release)
         await async_until(lambda: pool.used_bytes == taken.size)

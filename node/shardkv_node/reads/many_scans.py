@@ -209,7 +209,7 @@ class ManyScans:
                 wait = wait or self._claims.new_wait(deadline)
                 if lock := _first_lock(wait, request, tablets, pages, len(builder.pages)):
                     is_one_step = False
-                    del pages  # they have no allotment
+                    del pages  # they have no grant
                     cursors.take()
                     yield lock
                     continue

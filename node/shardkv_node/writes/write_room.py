@@ -17,7 +17,7 @@ import msgspec
 from shardkv.base.spill import SpillFile
 from shardkv.errors import Overloaded, StorageError
 from shardkv.transport.serving.admission.load_limits import overloaded
-from shardkv.transport.serving.admission.memory_budget import Allotment
+from shardkv.transport.serving.admission.memory_budget import MemoryGrant
 from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import Write, encode
@@ -39,7 +39,7 @@ _SLOWED_SHARD = "a slowed shard"
 class _SpilledWrite:
     opened: OpenRequest
     frame: Write
-    allotment: Allotment
+    grant: MemoryGrant
     values: SpillFile
     kept_bytes: int
     """The memory of its keys and rows, which stay."""
@@ -87,20 +87,20 @@ class WriteRoom:
         return True
 
     def _spill(self, opened: OpenRequest, frame: Write, obstacle: str) -> bool:
-        allotment = opened.connection.memory.frames.get(frame.id)
-        if allotment is None or allotment.pool.spill_space is None or frame is self._returning:
+        grant = opened.connection.memory.frames.get(frame.id)
+        if grant is None or grant.pool.spill_space is None or frame is self._returning:
             return False
-        kept_bytes = max(0, allotment.size - sum(map(len, frame.values)))
-        if 2 * kept_bytes > allotment.size:  # most of it would stay
+        kept_bytes = max(0, grant.size - sum(map(len, frame.values)))
+        if 2 * kept_bytes > grant.size:  # most of it would stay
             return False
-        if kept_bytes + sum(write.kept_bytes for write in self._spilled) > allotment.pool.limit:
+        if kept_bytes + sum(write.kept_bytes for write in self._spilled) > grant.pool.limit:
             return False
-        if (values := allotment.pool.spill_space.store(encode(frame.values))) is None:
+        if (values := grant.pool.spill_space.store(encode(frame.values))) is None:
             return False
         frame.values = [b""] * len(frame.values)
-        allotment.release()
+        grant.release()
         opened.connection.memory.spilled_bytes += len(values)
-        write = _SpilledWrite(opened, frame, allotment, values, kept_bytes)
+        write = _SpilledWrite(opened, frame, grant, values, kept_bytes)
         self._spilled[write] = None
         opened.wait(partial(self._refuse, write, _refusal(obstacle)))
         self._schedule_review()
@@ -114,19 +114,19 @@ class WriteRoom:
     def _review(self) -> None:
         self._is_scheduled = False
         for write in [*self._spilled]:
-            connection, allotment = write.opened.connection, write.allotment
+            connection, grant = write.opened.connection, write.grant
             if connection.closed:
                 self._remove(write)
-            elif not allotment.on_invited and self._may_return(write):
-                allotment.pool.wait(allotment, len(write.values), connection, partial(self._on_invited, write))
+            elif not grant.on_invited and self._may_return(write):
+                grant.pool.wait(grant, len(write.values), connection, partial(self._on_invited, write))
         self._schedule_review()
 
     def _may_return(self, write: _SpilledWrite) -> bool:
-        is_next = write is next(iter(self._spilled)) and write.allotment.pool.fits_aside(len(write.values))
+        is_next = write is next(iter(self._spilled)) and write.grant.pool.fits_aside(len(write.values))
         return is_next or not self._obstacle_of(write.opened.connection, write.frame)
 
     def _on_invited(self, write: _SpilledWrite) -> None:
-        write.allotment.release()
+        write.grant.release()
         if not self._may_return(write):
             return
         self._remove(write)
@@ -135,7 +135,7 @@ class WriteRoom:
         except StorageError as error:
             write.opened.fail(error)
             return
-        write.allotment.pool.resize(write.allotment, len(write.values) + write.kept_bytes)
+        write.grant.pool.resize(write.grant, len(write.values) + write.kept_bytes)
         self._returning = write.frame
         self._handle([write.opened])
         self._returning = None

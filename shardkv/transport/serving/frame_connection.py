@@ -25,7 +25,7 @@ from shardkv.transport.outbox import write_frame
 from shardkv.transport.port_states import answer_dial
 from shardkv.transport.serving.admission.frame_gate import FrameGate
 from shardkv.transport.serving.admission.load_limits import USUAL_MS, Freshness
-from shardkv.transport.serving.admission.memory_budget import Allotment
+from shardkv.transport.serving.admission.memory_budget import MemoryGrant
 from shardkv.transport.serving.admission.open_request import CALL_ROWS, FRAME_ROWS
 from shardkv.transport.serving.admission.open_requests import STALL_S
 from shardkv.transport.serving.admission.wait_queue import HURRIED_BELOW_S
@@ -139,8 +139,8 @@ class FrameConnection(ServerConnection):
         self._freshness.held_at = self._server.loop.time()
         self.data_received(b"")
 
-    def spill_arriving(self, allotment: Allotment, space: SpillSpace) -> None:
-        if not self._bodies and self._gate.spill_arriving(allotment, space):  # otherwise it may be complete
+    def spill_arriving(self, grant: MemoryGrant, space: SpillSpace) -> None:
+        if not self._bodies and self._gate.spill_arriving(grant, space):  # otherwise it may be complete
             for piece in self._decoder.skip_rest():
                 self._gate.on_skipped(piece)
 
@@ -280,7 +280,7 @@ class FrameConnection(ServerConnection):
                     late_s = fresh.late_ms(sent_ms, wall, now) / 1000
                     deadline = min(deadline, now + allowed_s - late_s)
                 if allowed_s < HURRIED_BELOW_S:
-                    self._server.room.note_short_timeout(self, request, now)
+                    self._server.waiting_room.note_short_timeout(self, request, now)
             opened = self._requests.start(self, request, len(body), deadline, late_s)
             self._frames_taken += 1
             if self.memory.frames:
@@ -294,7 +294,7 @@ class FrameConnection(ServerConnection):
                     continue
             else:
                 rows += FRAME_ROWS + len(request.keys)  # type: ignore[union-attr]
-            if rows >= rows_max and self.peer.role == "router" and (late_s or self._server.room.is_hurried):
+            if rows >= rows_max and self.peer.role == "router" and (late_s or self._server.waiting_room.is_hurried):
                 rows_max = inf  # other callers are behind this backlog, and can pass it only in the waiting room
             if self._server.busy or (deadline is not None and deadline <= now):
                 refusal = self._refusal_reason(deadline, now)
@@ -327,12 +327,12 @@ class FrameConnection(ServerConnection):
         batch[:0] = sorted(urgent, key=lambda each: -each.read_at)  # in an overload, the oldest would be late anyway
 
     def _count_decoded(self, request: Request) -> None:
-        if (allotment := self.memory.frames.get(request.id)) is None:
+        if (grant := self.memory.frames.get(request.id)) is None:
             return
-        if allotment is self.memory.arriving:
+        if grant is self.memory.arriving:
             self.memory.arriving = None
         if not isinstance(request, Call):
-            allotment.pool.resize(allotment, allotment.size + DECODED_ROW_BYTES * len(request.keys))
+            grant.pool.resize(grant, grant.size + DECODED_ROW_BYTES * len(request.keys))
 
     def _adjust_reading(self) -> None:
         super()._adjust_reading()

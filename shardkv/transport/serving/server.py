@@ -159,10 +159,10 @@ class Server:
         self._socket_buffers = SocketBuffers()
         self.meter.memory_waits = lambda: self.memory.waits
         self.reserves_replies = False
-        """Whether the service finds room for each large reply before it builds it."""
+        """Whether the service finds memory for each large reply before it builds it."""
         self.keeps_margin = False
         """Whether the service gets each deadline early by `ANSWER_MARGIN_S`. A router keeps a margin of its own."""
-        self.room = WaitingRoom(self._start, self.title, self.meter.refused)
+        self.waiting_room = WaitingRoom(self._start, self.title, self.meter.refused)
         self.answered = 0
         """Number of replies since the last load check."""
         self.load_check_scheduled = False
@@ -340,7 +340,7 @@ class Server:
 
     def process_ready(self) -> None:
         """Collect the requests of all queued connections and pass them to the service as one list."""
-        ready, room = self.ready, self.room
+        ready, waiting_room = self.ready, self.waiting_room
         batch: list[OpenRequest] = []
         now, wall = self.loop.time(), (monotonic_ns() + EPOCH_NS) // 1_000_000
         rows, turns = 0, len(ready)
@@ -351,15 +351,15 @@ class Server:
             connection = ready.popleft()
             collected = connection.collect(batch, now, wall)
             rows += collected
-            if not connection.has_priority:  # those never wait in the room
-                room.unchecked_rows -= collected
+            if not connection.has_priority:  # those never wait there
+                waiting_room.unchecked_rows -= collected
             if connection.is_queued:
                 ready.append(connection)
         self._was_full = rows > ROWS_PER_TICK and not connection.is_bulk
         if not self.load_check_scheduled:
             self.schedule_load_check()
-        if room.unchecked_rows <= 0:
-            batch = room.admit(batch, now)
+        if waiting_room.unchecked_rows <= 0:
+            batch = waiting_room.admit(batch, now)
         if batch:
             self._start(batch)
         if ready:
@@ -399,12 +399,12 @@ class Server:
         self._fit_socket_buffers()
         self.admission.fit_into(self.memory.bytes_max, self.memory.used_bytes)
         self.admission.update(loads, self.answered, monotonic())
-        self.busy = self.draining or self.admission.is_overloaded or self.room.is_behind
+        self.busy = self.draining or self.admission.is_overloaded or self.waiting_room.is_behind
         self.answered = 0
         if self.admission.over_unread_limit:
             worst = max(range(len(loads)), key=lambda number: loads[number].unread)
             connections[worst].abort("slow_reader_closed")
-        if self.admission.is_overloaded or self.room.is_behind:
+        if self.admission.is_overloaded or self.waiting_room.is_behind:
             self.schedule_load_check()
         if self.admission.is_overloaded:
             self._select_finishing()

@@ -26,7 +26,7 @@ from shardkv.limits import Limits, for_redis_transactions
 from shardkv.transport.outbox import LINGERING_MAX, LingeringClose, set_socket_options, undelivered_bytes
 from shardkv.transport.serving.admission.connection_memory import ConnectionMemory
 from shardkv.transport.serving.admission.load_limits import ConnectionLoad, StallDetector
-from shardkv.transport.serving.admission.memory_budget import Allotment
+from shardkv.transport.serving.admission.memory_budget import MemoryGrant
 from shardkv.transport.serving.admission.open_request import OpenRequestOf
 from shardkv.transport.serving.admission.open_requests import OpenRequests
 from shardkv.transport.serving.admission.reply_queue import ReplyQueue
@@ -178,13 +178,13 @@ class ServerConnection(asyncio.Protocol, ABC):
     def may_stall(self, request_id: int) -> bool:
         """Set the memory of a request aside that waits for a stalled shard or node, or for a lock.
 
-        False: too much waits like that. Refuse it if possible, since it would take the room of other calls.
+        False: too much waits like that. Refuse it if possible, since it would take the memory of other calls.
         """
-        allotment = self.memory.frames.get(request_id) or self.memory.replies.get(request_id)
-        return allotment is None or allotment.pool.may_stall(allotment)
+        grant = self.memory.frames.get(request_id) or self.memory.replies.get(request_id)
+        return grant is None or grant.pool.may_stall(grant)
 
     def make_way(self, opened: OpenRequest) -> None:
-        """Free the slot of a request that waits, and the room for its reply. There may be pings behind it."""
+        """Free the slot of a request that waits, and the memory for its reply. There may be pings behind it."""
         self.memory.empty_reply(opened.request.id)  # it keeps its invitation, or the pool would invite all that wait
         was_at_limit = not self._reading and self._requests.at_limit(2)
         self._requests.set_aside(opened)
@@ -195,7 +195,7 @@ class ServerConnection(asyncio.Protocol, ABC):
         self._requests.return_to_slot(opened)
 
     def return_to_waiting_room(self, opened: OpenRequest, stage: Stage) -> None:
-        self._server.room.take_back(opened, stage)
+        self._server.waiting_room.take_back(opened, stage)
 
     def renew_deadline(self, request: Request, timeout_s: float) -> float | None:
         """Restart the timeout of a request that has only waited for its turn, if that timeout is ours.
@@ -384,8 +384,8 @@ class ServerConnection(asyncio.Protocol, ABC):
         """Move the unread replies to a file. Returns whether it did."""
         return isinstance(self._transport, ReplyQueue) and self._transport.spill(space)
 
-    def spill_arriving(self, allotment: Allotment, space: SpillSpace) -> None:
-        """Receive the rest of a request into a file and release its allotment, if its protocol can."""
+    def spill_arriving(self, grant: MemoryGrant, space: SpillSpace) -> None:
+        """Receive the rest of a request into a file and release its grant, if its protocol can."""
 
     # Limits and timeouts
 
@@ -456,7 +456,7 @@ class ServerConnection(asyncio.Protocol, ABC):
 
     @property
     def _waits_for_memory(self) -> bool:
-        """Whether it reads nothing until there is room for the request that its peer is sending."""
+        """Whether it reads nothing until there is memory for the request that its peer is sending."""
         return False
 
     @property

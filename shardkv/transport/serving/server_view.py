@@ -27,7 +27,7 @@ class ServerView(HandshakeServer, Protocol):
     clients: ClientList
     memory: MemoryBudget
     meter: Meter
-    room: WaitingRoom[Any]
+    waiting_room: WaitingRoom[Any]
     tick: Tick
 
     @property

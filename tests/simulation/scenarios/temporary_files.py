@@ -63,7 +63,7 @@ class _TightStage(Stage):
     def end(self):
         machines = self.cluster.machines.values()
         servers = [program._server for each in machines if each.runs and (program := each.process or each.router)]
-        expect(run(3, lambda: not any(each.memory.used_bytes for each in servers)), "An allotment is left.")
+        expect(run(3, lambda: not any(each.memory.used_bytes for each in servers)), "A grant is left.")
         return super().end()
 
 

@@ -1,4 +1,4 @@
-"""`ConnectionMemory`: the allotments of one connection, from the first byte of a request until its reply is read.
+"""`ConnectionMemory`: the grants of one connection, from the first byte of a request until its reply is read.
 
 Invariant: those of a request end with its answer. All end with the connection, except those of `keep_until_answered`.
 """
@@ -12,7 +12,7 @@ from shardkv.base.spill import SpillSpace
 from shardkv.errors import Overloaded
 from shardkv.metrics import MEMORY_STAGE
 from shardkv.transport.serving.admission.load_limits import overloaded
-from shardkv.transport.serving.admission.memory_budget import Allotment, MemoryBudget
+from shardkv.transport.serving.admission.memory_budget import MemoryBudget, MemoryGrant
 from shardkv.wire.frames import Request
 from shardkv.wire.messages import Hello
 
@@ -41,13 +41,13 @@ class MemoryUser(Hashable, Protocol):
     def unread_bytes(self) -> int: ...
     def is_unanswered(self, request_id: int) -> bool: ...
     def set_deadline(self, request: Request, deadline: float | None) -> None: ...
-    def spill_arriving(self, allotment: Allotment, space: SpillSpace) -> None: ...
+    def spill_arriving(self, grant: MemoryGrant, space: SpillSpace) -> None: ...
     def spill_unread(self, space: SpillSpace) -> bool: ...
     def abort(self, event: str) -> None: ...
 
 
 class ConnectionMemory:
-    """The `AllotmentOwner` of a connection.
+    """The `GrantOwner` of a connection.
 
     `name` returns the name of the process. `refused` counts the refusals, by the name of their stage.
     """
@@ -71,43 +71,43 @@ class ConnectionMemory:
         self._name = name
         self._refused = refused
         self.reply_pool = budget.replies
-        self.frames: dict[int, Allotment] = {}
-        """By request: the allotment of its frame."""
-        self.replies: dict[int, Allotment] = {}
+        self.frames: dict[int, MemoryGrant] = {}
+        """By request: the grant of its frame."""
+        self.replies: dict[int, MemoryGrant] = {}
         """By request: that of its reply, until it is sent."""
-        self.arriving: Allotment | None = None
+        self.arriving: MemoryGrant | None = None
         """That of the data which the peer is sending."""
         self.spilled_bytes = 0
         """Size of the open requests that a service keeps in files."""
-        self._unread: Allotment | None = None
+        self._unread: MemoryGrant | None = None
 
     def take_for_reply(self, request_id: int, size: int, *, is_on_its_way: bool = False) -> bool:
-        """Take room for the reply to a request, if there is any.
+        """Take memory for the reply to a request, if there is any.
 
         `is_on_its_way`: another process has built the reply, so it goes before the calls that wait.
         """
-        allotment = self._reply_of(request_id)
-        went_first = allotment.goes_first
-        allotment.goes_first = went_first or is_on_its_way
-        if not allotment.take(size):
-            allotment.goes_first = went_first
+        grant = self._reply_of(request_id)
+        went_first = grant.goes_first
+        grant.goes_first = went_first or is_on_its_way
+        if not grant.take(size):
+            grant.goes_first = went_first
             return False
         if request_id not in self.replies:
-            allotment.release()
+            grant.release()
         return True
 
     def count_reply(self, request_id: int, size: int) -> None:
         """Count a reply that is built already, and will be sent later."""
-        allotment = self._reply_of(request_id)
+        grant = self._reply_of(request_id)
         if request_id in self.replies:
-            self.reply_pool.resize(allotment, size)
-            allotment.take(size)
+            self.reply_pool.resize(grant, size)
+            grant.take(size)
 
-    def _reply_of(self, request_id: int) -> Allotment:
-        allotment = self.replies.get(request_id) or Allotment(self.reply_pool, self)
+    def _reply_of(self, request_id: int) -> MemoryGrant:
+        grant = self.replies.get(request_id) or MemoryGrant(self.reply_pool, self)
         if self._connection.is_unanswered(request_id):
-            self.replies[request_id] = allotment
-        return allotment
+            self.replies[request_id] = grant
+        return grant
 
     def wait_for_reply(
         self,
@@ -117,29 +117,29 @@ class ConnectionMemory:
         on_invited: Callable[[], None],
         refuse: Callable[[Overloaded], None],
     ) -> None:
-        """Let a request wait for room for its reply. Neither callback runs once it is answered."""
-        connection, allotment = self._connection, self._reply_of(request.id)
+        """Let a request wait for memory for its reply. Neither callback runs once it is answered."""
+        connection, grant = self._connection, self._reply_of(request.id)
         if request.id not in self.replies:
             refuse(self.refusal())  # only ends the work on it
             return
         if not connection.peer_retries:
             connection.set_deadline(request, None)
             deadline = None
-        self.reply_pool.wait(allotment, size, (connection, request.ctx), on_invited)
-        self.refuse_before(deadline, allotment, refuse)
+        self.reply_pool.wait(grant, size, (connection, request.ctx), on_invited)
+        self.refuse_before(deadline, grant, refuse)
 
-    def refuse_before(self, deadline: float | None, allotment: Allotment, refuse: Callable[[Overloaded], None]) -> None:
-        """End the wait of an allotment if its turn does not come early enough."""
+    def refuse_before(self, deadline: float | None, grant: MemoryGrant, refuse: Callable[[Overloaded], None]) -> None:
+        """End the wait of a grant if its turn does not come early enough."""
 
         def on_late() -> None:
-            allotment.release()
+            grant.release()
             self._refused[MEMORY_STAGE] += 1
             refuse(self.refusal())
 
-        if deadline is not None and allotment.timer is None:
+        if deadline is not None and grant.timer is None:
             loop = self.reply_pool.loop
             needed_s = min(NEEDED_SHARE * (deadline - loop.time()), NEEDED_MAX_S)
-            allotment.timer = loop.call_at(deadline - needed_s, on_late)
+            grant.timer = loop.call_at(deadline - needed_s, on_late)
 
     def refusal(self) -> Overloaded:
         message = f"{self._name()} has more large calls than fit into its memory."
@@ -148,45 +148,45 @@ class ConnectionMemory:
         return refusal
 
     def empty_reply(self, request_id: int) -> None:
-        """Give up the room of a reply, but not its turn."""
-        if (allotment := self.replies.get(request_id)) is not None:
-            self.reply_pool.resize(allotment, 0)
+        """Give up the memory of a reply, but not its turn."""
+        if (grant := self.replies.get(request_id)) is not None:
+            self.reply_pool.resize(grant, 0)
 
     def release_reply(self, request_id: int) -> None:
-        if (allotment := self.replies.pop(request_id, None)) is not None:
-            allotment.release()
+        if (grant := self.replies.pop(request_id, None)) is not None:
+            grant.release()
 
     def release(self, request_id: int) -> None:
-        """End the allotments of a request that is answered."""
+        """End the grants of a request that is answered."""
         self.release_reply(request_id)
-        if (allotment := self.frames.pop(request_id, None)) is not None:
-            allotment.release()
+        if (grant := self.frames.pop(request_id, None)) is not None:
+            grant.release()
 
     def count_sent(self, size: int) -> None:
         """Count a large reply that was just written. The transport frees none of it before the peer has read all."""
         if (unread_bytes := self._connection.unread_bytes) and not self._connection.has_priority:
-            self._unread = self._unread or Allotment(self.reply_pool, self)
+            self._unread = self._unread or MemoryGrant(self.reply_pool, self)
             self.reply_pool.unread[self] = None
             self.reply_pool.resize(self._unread, max(size, unread_bytes))
 
     def keep_until_answered(self, request_id: int, deadline: float | None) -> None:
         """Count the frame of a write even after its peer has left, but no longer than if it had stayed."""
-        if (allotment := self.frames.get(request_id)) is not None:
-            allotment.kept_until = math.inf if deadline is None else deadline
+        if (grant := self.frames.get(request_id)) is not None:
+            grant.kept_until = math.inf if deadline is None else deadline
 
     def close(self) -> None:
         for request_id in [*self.replies]:
             self.release_reply(request_id)
-        for request_id, allotment in [*self.frames.items()]:
-            if allotment.kept_until is None:
+        for request_id, grant in [*self.frames.items()]:
+            if grant.kept_until is None:
                 self.release(request_id)
-            elif allotment.kept_until < math.inf:
-                allotment.timer = self.reply_pool.loop.call_at(allotment.kept_until, self.release, request_id)
+            elif grant.kept_until < math.inf:
+                grant.timer = self.reply_pool.loop.call_at(grant.kept_until, self.release, request_id)
         if self.arriving is not None:
             self.arriving.release()
         self.measure_unread()
 
-    # AllotmentOwner
+    # GrantOwner
 
     def measure_unread(self) -> None:
         if self._unread is not None and not self._connection.unread_bytes:
@@ -194,20 +194,20 @@ class ConnectionMemory:
             self._unread = None
             del self.reply_pool.unread[self]
 
-    def moved_bytes(self, allotment: Allotment) -> int | None:
+    def moved_bytes(self, grant: MemoryGrant) -> int | None:
         """Both directions count, since many peers do not read while they send, nor send while they read."""
-        if allotment is not self._unread and allotment is not self.arriving:
+        if grant is not self._unread and grant is not self.arriving:
             return None
         arrived_bytes = self._connection.arrived_bytes
-        if allotment is self.arriving and arrived_bytes is None:
+        if grant is self.arriving and arrived_bytes is None:
             return None
         return self._connection.read_bytes + (arrived_bytes or 0)
 
-    def spill(self, allotment: Allotment, space: SpillSpace) -> None:
-        if allotment is self.arriving:
-            self._connection.spill_arriving(allotment, space)
-        elif allotment is self._unread and self._connection.spill_unread(space):
-            allotment.release()
+    def spill(self, grant: MemoryGrant, space: SpillSpace) -> None:
+        if grant is self.arriving:
+            self._connection.spill_arriving(grant, space)
+        elif grant is self._unread and self._connection.spill_unread(space):
+            grant.release()
 
     def evict(self, slow_reviews: float) -> bool:
         connection = self._connection

@@ -1,8 +1,8 @@
-"""`FrameGate`: finds room for each large frame of a connection, before more than its start is read.
+"""`FrameGate`: finds memory for each large frame of a connection, before more than its start is read.
 
-A frame without room stays in the socket for a moment. Any longer, it would hold up the calls and pings behind it, and
+A frame without memory stays in the socket for a moment. Any longer, it would hold up the calls and pings behind it, and
 its sender would take this process for dead. So it is then skipped, but keeps its place among those that wait. When its
-turn comes, it is refused with a request to send it again, for which room is kept.
+turn comes, it is refused with a request to send it again, for which memory is kept.
 
 The frame of a slow sender is skipped into a file. Once it is complete, it waits for its turn, and is then read back.
 
@@ -21,7 +21,7 @@ from shardkv.errors import Overloaded, ShardKVError, StorageError
 from shardkv.limits import MIB, Limits
 from shardkv.transport.serving.admission.connection_memory import ConnectionMemory
 from shardkv.transport.serving.admission.load_limits import overloaded
-from shardkv.transport.serving.admission.memory_budget import Allotment, MemoryBudget
+from shardkv.transport.serving.admission.memory_budget import MemoryBudget, MemoryGrant
 from shardkv.wire.frames import Call, Read, head_fields
 from shardkv.wire.messages import NOTHING, Hello
 from shardkv.wire.operations import work_of
@@ -60,7 +60,7 @@ class GatedConnection(Hashable, Protocol):
 class _WaitingFrame:
     id: int
     mark: Hashable
-    allotment: Allotment
+    grant: MemoryGrant
     deadline: float | None
     length: int
     spill: SpillFile | None = None
@@ -79,7 +79,7 @@ class FrameGate:
         self.skipped: dict[_WaitingFrame, None] = {}
         self._invited: dict[_WaitingFrame, None] = {}
         self._arriving: _WaitingFrame | None = None
-        """The last frame that got room."""
+        """The last frame that got memory."""
         self._spilling: _WaitingFrame | None = None
         self.deadlines: dict[int, float | None] = {}
         """Those of the frames that were read back, until they are decoded."""
@@ -88,15 +88,15 @@ class FrameGate:
         frame = self.paused or self._frame_at(head, length)
         if frame is None:
             return True
-        allotment, memory = frame.allotment, self._connection.memory
-        if not allotment.on_invited and allotment.take(length):
+        grant, memory = frame.grant, self._connection.memory
+        if not grant.on_invited and grant.take(length):
             self._end_pause()
             self._register(frame)
-            memory.arriving, self._arriving = allotment, frame
+            memory.arriving, self._arriving = grant, frame
             return True
-        if not allotment.on_invited:
-            self._pool.wait(allotment, length, self._connection, partial(self._on_invited, frame))
-        is_soon = allotment.goes_first or (not self.skipped and len(self._pool.waiting) <= PAUSED_MAX)
+        if not grant.on_invited:
+            self._pool.wait(grant, length, self._connection, partial(self._on_invited, frame))
+        is_soon = grant.goes_first or (not self.skipped and len(self._pool.waiting) <= PAUSED_MAX)
         if self.paused is None and is_soon and self._is_client:  # behind the frame of a router are other callers
             self.paused = frame
             self._pause_timer = self._pool.loop.call_later(PAUSE_S, self._on_paused)
@@ -109,14 +109,14 @@ class FrameGate:
         frames = self._connection.memory.frames
         if frame.id in frames:  # its connection is about to be closed for using an id twice
             frames[frame.id].release()
-        frames[frame.id] = frame.allotment
+        frames[frame.id] = frame.grant
 
     @property
     def _is_client(self) -> bool:
         return self._connection.peer is not None and self._connection.peer.role == "client"
 
     def _frame_at(self, head: bytes, length: int) -> _WaitingFrame | None:
-        """Return a frame with its allotment. None: it needs none, like all that goes first on a server."""
+        """Return a frame with its grant. None: it needs none, like all that goes first on a server."""
         connection = self._connection
         fields, rest = head_fields(head, 5)
         if len(fields) < 5 or connection.has_priority or connection.peer is None:
@@ -130,11 +130,11 @@ class FrameGate:
             return None
         deadline = None if deadline_ms is None else self._pool.loop.time() + deadline_ms / 1000
         mark = rest[:MARK_BYTES]
-        allotment = self._invitation_for(mark) or Allotment(self._pool, connection.memory)
-        allotment.owner = connection.memory
-        return _WaitingFrame(request_id or 0, mark, allotment, deadline, length)
+        grant = self._invitation_for(mark) or MemoryGrant(self._pool, connection.memory)
+        grant.owner = connection.memory
+        return _WaitingFrame(request_id or 0, mark, grant, deadline, length)
 
-    def _invitation_for(self, mark: Hashable) -> Allotment | None:
+    def _invitation_for(self, mark: Hashable) -> MemoryGrant | None:
         """A client may send a frame again on another connection, or on this one but joined with other rows."""
         expected = self._budget.expected_frames
         while mark not in expected and self._invited and self._is_client:
@@ -157,13 +157,13 @@ class FrameGate:
         self.skipped[frame] = None
         is_flood = len(self.skipped) > self._connection.limits.requests_in_flight_max
         deadline = self._pool.loop.time() if is_flood else frame.deadline
-        self._connection.memory.refuse_before(deadline, frame.allotment, partial(self._refuse, frame))
+        self._connection.memory.refuse_before(deadline, frame.grant, partial(self._refuse, frame))
 
     def _on_invited(self, frame: _WaitingFrame) -> None:
         if frame is self.paused:
             self._connection.continue_frame()
             return
-        self._budget.expected_frames[frame.mark] = frame.allotment
+        self._budget.expected_frames[frame.mark] = frame.grant
         self._invited[frame] = None
         self._pool.loop.call_later(EXPECTED_S, self._forget, frame)
         invitation = overloaded(self._connection.memory.refusal().message, retry_after_s=0)
@@ -173,7 +173,7 @@ class FrameGate:
     def _forget(self, frame: _WaitingFrame) -> None:
         self._invited.pop(frame, None)
         expected = self._budget.expected_frames
-        if expected.get(frame.mark) is frame.allotment:
+        if expected.get(frame.mark) is frame.grant:
             del expected[frame.mark]
 
     def _refuse(self, frame: _WaitingFrame, refusal: Overloaded) -> None:
@@ -181,10 +181,10 @@ class FrameGate:
         frame.spill = None
         self._connection.refuse_skipped(frame.id, refusal)
 
-    def spill_arriving(self, allotment: Allotment, space: SpillSpace) -> bool:
-        """Give up the room of the frame that is arriving. Returns whether it did: `on_skipped` must get all of it."""
+    def spill_arriving(self, grant: MemoryGrant, space: SpillSpace) -> bool:
+        """Give up the memory of the frame that is arriving. Returns whether it did: `on_skipped` must get all of it."""
         frame, memory = self._arriving, self._connection.memory
-        if frame is None or memory.frames.get(frame.id) is not allotment or not self._start_spill(frame, space):
+        if frame is None or memory.frames.get(frame.id) is not grant or not self._start_spill(frame, space):
             return False
         memory.arriving = self._arriving = None
         memory.frames.pop(frame.id).release()
@@ -205,11 +205,11 @@ class FrameGate:
             self._spilling = None
             self.skipped[frame] = None
             connection.note_frame_spilled()
-            self._pool.wait(frame.allotment, frame.length, connection, partial(self._read_back, frame, frame.spill))
-            connection.memory.refuse_before(frame.deadline, frame.allotment, partial(self._refuse, frame))
+            self._pool.wait(frame.grant, frame.length, connection, partial(self._read_back, frame, frame.spill))
+            connection.memory.refuse_before(frame.deadline, frame.grant, partial(self._refuse, frame))
 
     def _read_back(self, frame: _WaitingFrame, spill: SpillFile) -> None:
-        self._pool.end_wait(frame.allotment)
+        self._pool.end_wait(frame.grant)
         try:
             body = bytes(spill)
         except StorageError as error:
@@ -217,14 +217,14 @@ class FrameGate:
             self._refuse(frame, self._connection.memory.refusal())
             return
         del self.skipped[frame]
-        self._pool.resize(frame.allotment, frame.length)
+        self._pool.resize(frame.grant, frame.length)
         self._register(frame)
         self.deadlines[frame.id] = frame.deadline
         self._connection.add_spilled(body)
 
     def close(self) -> None:
         for frame in filter(None, (self.paused, *self.skipped)):
-            frame.allotment.release()
+            frame.grant.release()
         self.skipped.clear()
         self._spilling = None
         self._end_pause()

@@ -3,7 +3,7 @@ peers that stall. Pure: time is an argument, in seconds.
 
 Invariants: while the process holds more than `process_requests_in_flight_max` or `process_bytes_in_flight_max`, only
 connections within their fair share may add to it, so one peer's flood is refused but another's single request is not.
-With little memory, these limits are lower for the small calls, which take no room from the `MemoryBudget`.
+With little memory, these limits are lower for the small calls, which take no memory from the `MemoryBudget`.
 Every refusal says when to retry. The load is measured about every LOAD_CHECK_INTERVAL_S, not with each request; the
 excess is bounded by what the process can read in that time.
 
@@ -61,11 +61,11 @@ class Admission:
         self._answers_per_s = 0.0
         self._updated_at: float | None = None
 
-    def fit_into(self, budget_bytes: int, allotted_bytes: int) -> None:
-        """Lower the limits to what a budget leaves for the calls without an allotment."""
+    def fit_into(self, budget_bytes: int, granted_bytes: int) -> None:
+        """Lower the limits to what a budget leaves for the calls without a grant."""
         limits = self._limits
         self._requests_max = min(limits.process_requests_in_flight_max, budget_bytes // BUDGET_BYTES_PER_REQUEST)
-        self._bytes_max = min(limits.process_bytes_in_flight_max, allotted_bytes + budget_bytes // 2)
+        self._bytes_max = min(limits.process_bytes_in_flight_max, granted_bytes + budget_bytes // 2)
         self._unread_max = min(2 * limits.process_bytes_in_flight_max, budget_bytes // 2 + 2 * limits.frame_bytes_max)
 
     @property

@@ -1,6 +1,6 @@
 """`OpenRequestOf`: a request from when it was read until it is answered, and the one way in which it waits.
 
-Whatever a request waits for before it has an effect, it calls `wait`. That frees its slot and the room for its reply,
+Whatever a request waits for before it has an effect, it calls `wait`. That frees its slot and the memory for its reply,
 and ends the wait at its deadline. The code that keeps the request calls `resume` before it continues with it.
 """
 
@@ -141,7 +141,7 @@ class OpenRequestOf[C: AdmittedConnection](msgspec.Struct, eq=False):
         return True
 
     def wait_for_memory(self, size: int) -> None:
-        """Wait until there is room for a reply of this size."""
+        """Wait until there is memory for a reply of this size."""
         connection = self.connection
         self.wait(None)
         connection.memory.wait_for_reply(
@@ -149,7 +149,7 @@ class OpenRequestOf[C: AdmittedConnection](msgspec.Struct, eq=False):
         )
 
     def reserve_reply(self, size: int, whole_size: int = 0) -> bool:
-        """Take room for `size` bytes of the reply, or else wait. Returns whether there is room.
+        """Take memory for `size` bytes of the reply, or else wait. Returns whether there is enough.
 
         If not, drop what was built. `whole_size`: the expected size of the reply, if `size` is only its start.
         """

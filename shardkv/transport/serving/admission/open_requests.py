@@ -165,7 +165,7 @@ class OpenRequests[C: AdmittedConnection]:
         return self._reply_bytes_max / max(1, self._reply_bytes_seen)
 
     def ignore_reply_sizes(self) -> None:
-        """Stop limiting the expected replies, for a service that finds room for each one before it builds it."""
+        """Stop limiting the expected replies, for a service that finds memory for each one before it builds it."""
         self._reply_bytes_max = UNLIMITED_BYTES
 
     def count_partial_reply(self, size: int) -> None:

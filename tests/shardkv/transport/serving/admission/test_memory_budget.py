@@ -1,4 +1,4 @@
-"""Large frames and replies wait for room, and keep nothing else waiting."""
+"""Large frames and replies wait for memory, and keep nothing else waiting."""
 
 import asyncio
 import random
@@ -14,7 +14,7 @@ from shardkv.base.sizing import request_bytes
 from shardkv.limits import MIB, Limits
 from shardkv.transport.channel import sender_clock
 from shardkv.transport.serving.admission import frame_gate, memory_budget
-from shardkv.transport.serving.admission.memory_budget import Allotment, MemoryPool
+from shardkv.transport.serving.admission.memory_budget import MemoryGrant, MemoryPool
 from shardkv.transport.serving.admission.stages import Stage
 from shardkv.transport.serving.server import Server
 from shardkv.wire.checks import PUT
@@ -89,7 +89,7 @@ def test_a_decoder_skips_and_delays_frames_however_they_arrive(piece_bytes):
     assert b"".join(skipped) == encode(requests[0])
 
 
-async def test_a_frame_without_room_keeps_its_turn_and_delays_nothing_behind_it(monkeypatch):
+async def test_a_frame_without_memory_keeps_its_turn_and_delays_nothing_behind_it(monkeypatch):
     monkeypatch.setattr(memory_budget, "INVITED_S", 60)
     async with serving(3) as (server, first, second, third):
         writes = server.service.writes
@@ -148,7 +148,7 @@ async def test_a_large_reply_is_built_only_when_the_last_one_was_read():
 async def test_room_for_one_reply_invites_only_one_call(monkeypatch):
     monkeypatch.setattr(memory_budget, "INVITED_S", 60)
     async with serving(1) as (server, client):
-        holder = Allotment(server.memory.replies, None)
+        holder = MemoryGrant(server.memory.replies, None)
         assert holder.take(POOL_BYTES)
         client.send(*(read(number, b"%d" % POOL_BYTES) for number in range(1, 6)))
         await async_until(lambda: server.memory.waiting == 5)
@@ -183,12 +183,12 @@ async def test_without_a_disk_one_slow_peer_is_set_aside_and_the_next_makes_way(
 async def test_a_small_call_passes_large_ones_that_wait():
     pool, order = MemoryPool(), []
     pool.limit = 10
-    holder = Allotment(pool, None)
+    holder = MemoryGrant(pool, None)
     assert holder.take(1000), "the largest call proceeds"
     for name, size in [("large", 1000), ("larger", 2000), ("small", 5)]:
-        allotment = Allotment(pool, None)
-        assert not allotment.take(size)
-        pool.wait(allotment, size, name, partial(order.append, name))
+        grant = MemoryGrant(pool, None)
+        assert not grant.take(size)
+        pool.wait(grant, size, name, partial(order.append, name))
     holder.release()
     await asyncio.sleep(0)
     assert order == ["small", "large"]
@@ -198,7 +198,7 @@ async def test_requests_in_the_waiting_room_leave_their_slots(monkeypatch):
     monkeypatch.setattr("shardkv.transport.serving.frame_connection.STALL_S", 60)
     monkeypatch.setattr("shardkv.transport.serving.admission.wait_queue.PASSING_MAX", 0)
     async with serving(1, requests_in_flight_max=4) as (server, client):
-        server.room.set_stage("reads", Stage("reads", 0))
+        server.waiting_room.set_stage("reads", Stage("reads", 0))
         client.send(*(read(number, b"1") for number in range(1, 30)), call(Op.PING, request_id=99))
         assert (await client.answer()).id == 99
 
@@ -249,7 +249,7 @@ async def test_waits_are_a_shortage_only_if_more_memory_would_help(budget_bytes,
     server.limit_memory(budget_bytes)
     pool = server.memory.requests
     for caller in range(50):
-        pool.wait(Allotment(pool, None), MIB, caller, lambda: None)
+        pool.wait(MemoryGrant(pool, None), MIB, caller, lambda: None)
     assert (server.meter.pressure() is not None) == is_short
 
 
@@ -303,14 +303,14 @@ async def test_with_ample_memory_nobody_is_disconnected_or_refused(role, memory_
     server = Server(Holding(), me=lambda: SERVER)
     server.limit_memory(request_bytes(memory_mib * MIB, role), request_copies=3)
     pool, stalled = server.memory.requests, Mock(moved_bytes=lambda _: 0)
-    allotments = [Allotment(pool, stalled) for _ in range(16)]
-    for allotment in allotments:
-        pool.resize(allotment, 16 * MIB)
-    pool.wait(Allotment(pool, None), MIB, "other", lambda: None)
+    grants = [MemoryGrant(pool, stalled) for _ in range(16)]
+    for grant in grants:
+        pool.resize(grant, 16 * MIB)
+    pool.wait(MemoryGrant(pool, None), MIB, "other", lambda: None)
     for _ in range(10):
         pool.review()
     assert stalled.evict.called != is_ample
-    assert all(map(pool.may_stall, allotments)) == is_ample
+    assert all(map(pool.may_stall, grants)) == is_ample
 
 
 async def test_a_frame_from_a_file_is_not_started_if_it_has_expired_in_the_socket(tmp_path, monkeypatch):

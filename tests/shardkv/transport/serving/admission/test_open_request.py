@@ -1,4 +1,4 @@
-"""A request that waits holds no slot and no room, and its wait ends once: by `resume`, or at its deadline."""
+"""A request that waits holds no slot and no memory, and its wait ends once: by `resume`, or at its deadline."""
 
 from contextlib import asynccontextmanager
 
