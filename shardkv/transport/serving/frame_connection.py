@@ -24,7 +24,7 @@ from shardkv.errors import (
 from shardkv.transport.outbox import write_frame
 from shardkv.transport.port_states import answer_dial
 from shardkv.transport.serving.admission.frame_gate import FrameGate
-from shardkv.transport.serving.admission.load_limits import USUAL_MS, Freshness
+from shardkv.transport.serving.admission.load_limits import USUAL_MS, StaleFrameCheck
 from shardkv.transport.serving.admission.memory_budget import MemoryGrant
 from shardkv.transport.serving.admission.open_request import CALL_ROWS, FRAME_ROWS
 from shardkv.transport.serving.admission.open_requests import STALL_S
@@ -94,7 +94,7 @@ class FrameConnection(ServerConnection):
         self._gate = FrameGate(self, server.memory)
         self._decoder = FrameDecoder(self.limits.hello_bytes_max, self._gate)
         self._decoder.on_skipped = self._gate.on_skipped
-        self._freshness = Freshness(self._connected_at)
+        self._stale_frames = StaleFrameCheck(self._connected_at)
 
     @property
     def unfinished_bytes(self) -> int:
@@ -136,7 +136,7 @@ class FrameConnection(ServerConnection):
 
     def continue_frame(self) -> None:
         """Ask the gate again about the frame at which reading has paused."""
-        self._freshness.held_at = self._server.loop.time()
+        self._stale_frames.held_at = self._server.loop.time()
         self.data_received(b"")
 
     def spill_arriving(self, grant: MemoryGrant, space: SpillSpace) -> None:
@@ -221,8 +221,8 @@ class FrameConnection(ServerConnection):
             return False
         now = monotonic()
         wall = int(now * 1000.0 + EPOCH_MS)
-        fresh = self._freshness
-        if not (read.deadline_ms and 0 <= wall - (read.clock >> COUNTER_BITS) - fresh.lag_ms <= USUAL_MS):
+        stale_frames = self._stale_frames
+        if not (read.deadline_ms and 0 <= wall - (read.clock >> COUNTER_BITS) - stale_frames.lag_ms <= USUAL_MS):
             return False
         if read.id in requests.waiting or (reply := read_at_once(read)) is None:
             return False
@@ -231,7 +231,7 @@ class FrameConnection(ServerConnection):
         size = len(body)
         if size > LARGE_BYTES and server.memory.replies.is_short:
             return False
-        self._received_at = fresh.on_time_at = now
+        self._received_at = stale_frames.on_time_at = now
         self._frames_taken += 1
         server.meter.record(self, read, request_bytes, reply, now, 0.0)
         if size > SMALL_REPLY_BYTES:
@@ -261,7 +261,7 @@ class FrameConnection(ServerConnection):
                 if self.peer is None:
                     self._accept_hello(request)
                     if request.clock:
-                        self._freshness.late_ms(request.clock >> COUNTER_BITS, wall, now)
+                        self._stale_frames.late_ms(request.clock >> COUNTER_BITS, wall, now)
                     continue
                 if request.id in open_now or request.id in self._requests.late or request.id in waiting:
                     raise RemoteProtocolError(f"Request id {request.id} is used twice at once.")
@@ -273,11 +273,11 @@ class FrameConnection(ServerConnection):
             if request.deadline_ms is not None:
                 allowed_s = min(request.deadline_ms, DEADLINE_MS_MAX) / 1000
                 deadline = self._received_at + allowed_s
-                sent_ms, fresh = request.clock >> COUNTER_BITS, self._freshness
-                if 0 <= wall - sent_ms - fresh.lag_ms <= USUAL_MS:
-                    fresh.on_time_at = now
+                sent_ms, stale_frames = request.clock >> COUNTER_BITS, self._stale_frames
+                if 0 <= wall - sent_ms - stale_frames.lag_ms <= USUAL_MS:
+                    stale_frames.on_time_at = now
                 elif sent_ms:
-                    late_s = fresh.late_ms(sent_ms, wall, now) / 1000
+                    late_s = stale_frames.late_ms(sent_ms, wall, now) / 1000
                     deadline = min(deadline, now + allowed_s - late_s)
                 if allowed_s < HURRIED_BELOW_S:
                     self._server.waiting_room.note_short_timeout(self, request, now)
@@ -311,7 +311,7 @@ class FrameConnection(ServerConnection):
         self.is_bulk = self._requests.bytes > self._requests.bulk_bytes
         self.is_queued = rows >= rows_max and bool(bodies)
         if bodies or not self._reading or (len(open_now) > 1 and self._at_limit(1)):
-            self._freshness.held_at = now
+            self._stale_frames.held_at = now
             self._adjust_reading()
         return rows if rows_max == ROWS_PER_TURN else ROWS_PER_TURN
 

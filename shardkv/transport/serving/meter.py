@@ -1,7 +1,7 @@
 """`Meter`: measures the requests of a server and the lag of its event loop, and keeps a few minutes of history.
 
-A request is timed from when it was read until it is answered, plus the time by which it was read late (`Freshness`).
-Without that part, a process that is stopped most of the time would look fast to itself.
+A request is timed from when it was read until it is answered, plus the time by which it was read late
+(`StaleFrameCheck`). Without that part, a process that is stopped most of the time would look fast to itself.
 
 Invariant: the work is per frame, never per key, and the memory is bounded.
 """

@@ -8,8 +8,9 @@ Every refusal says when to retry. The load is measured about every LOAD_CHECK_IN
 excess is bounded by what the process can read in that time.
 
 A frame that stays unread while a process is paused or a link is down arrives with its original timeout, and would be
-handled as if it had just been sent. `Freshness` finds such frames by the sender's clock, which is in each frame. A peer
-stalls if it does not finish sending a frame, or does not read its replies; `StallDetector` measures for how long.
+handled as if it had just been sent. `StaleFrameCheck` finds such frames by the sender's clock, which is in each frame.
+A peer stalls if it does not finish sending a frame, or does not read its replies; `StallDetector` measures for how
+long.
 """
 
 from collections.abc import Sequence
@@ -126,7 +127,7 @@ CLOCK_ACCEPTED_AFTER_S = 1.0
 """If all frames are late for this long, the sender's clock was set back: a real backlog is read faster than that."""
 
 
-class Freshness:
+class StaleFrameCheck:
     """The clock lag of one connection.
 
     Clocks of two machines differ, and may be adjusted. So a frame counts as late only if two conditions hold: by its

@@ -1,6 +1,6 @@
 """A frame counts as late only when the sender's clock and the silence before it agree."""
 
-from shardkv.transport.serving.admission.load_limits import CLOCK_ACCEPTED_AFTER_S, USUAL_MS, Freshness
+from shardkv.transport.serving.admission.load_limits import CLOCK_ACCEPTED_AFTER_S, USUAL_MS, StaleFrameCheck
 
 HOUR_MS = 3_600_000
 
@@ -10,10 +10,10 @@ class Connection:
 
     def __init__(self, ahead_ms: int = 0) -> None:
         self.ahead_ms = ahead_ms
-        self._freshness = Freshness(0.0)
+        self._stale_frames = StaleFrameCheck(0.0)
 
     def late_ms(self, sent_s: float, read_s: float) -> int:
-        return self._freshness.late_ms(int(sent_s * 1000) + self.ahead_ms, int(read_s * 1000), read_s)
+        return self._stale_frames.late_ms(int(sent_s * 1000) + self.ahead_ms, int(read_s * 1000), read_s)
 
 
 def test_the_distance_of_two_clocks_is_no_delay() -> None:
@@ -61,8 +61,8 @@ def test_a_clock_set_forward_is_followed_at_once() -> None:
 
 
 def test_a_second_pause_is_not_taken_for_a_clock_that_was_set_back() -> None:
-    freshness = Freshness(0.0)
-    freshness.late_ms(1000, 1000, 1.0)
-    assert freshness.late_ms(2000, 3000, 3.0) == 1000
-    freshness.on_time_at = 4.0  # as a connection notes a frame that is on time
-    assert freshness.late_ms(5000, 6000, 6.0) == 1000
+    stale_frames = StaleFrameCheck(0.0)
+    stale_frames.late_ms(1000, 1000, 1.0)
+    assert stale_frames.late_ms(2000, 3000, 3.0) == 1000
+    stale_frames.on_time_at = 4.0  # as a connection notes a frame that is on time
+    assert stale_frames.late_ms(5000, 6000, 6.0) == 1000

@@ -320,8 +320,8 @@ async def test_a_frame_from_a_file_is_not_started_if_it_has_expired_in_the_socke
         expired = put(b"b", request_id=2, ms=60_000)
         expired.clock = sender_clock() - (100_000 << COUNTER_BITS)
         for connection in server.connections:  # as if the server had been frozen for 100 s
-            connection._freshness.lag_ms = 0
-            connection._freshness.on_time_at -= 100
+            connection._stale_frames.lag_ms = 0
+            connection._stale_frames.on_time_at -= 100
         data = frame(expired)
         slow.writer.write(data[:1000])
         await async_until(lambda: server.memory.requests.used_bytes)

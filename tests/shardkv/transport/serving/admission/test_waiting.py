@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.base.hybrid_clock import COUNTER_BITS
 from shardkv.transport.client_throttle import Throttle
-from shardkv.transport.serving.admission.load_limits import Freshness
+from shardkv.transport.serving.admission.load_limits import StaleFrameCheck
 from shardkv.transport.serving.admission.stages import QUEUEING_S, Stage, TimedStage
 from shardkv.transport.serving.admission.wait_queue import PASSING_SHORT_MAX, WaitQueue, caller_of
 from shardkv.transport.serving.server_connection import OpenRequest
@@ -189,7 +189,7 @@ def test_a_slow_disk_is_no_load_but_a_lagging_loop_is():
 
 
 def test_a_backlog_that_grows_slowly_is_no_change_of_the_clock():
-    fresh = Freshness(0)
+    fresh = StaleFrameCheck(0)
     for wall_ms in range(0, 10_001, 10):
         fresh.held_at = now = wall_ms / 1000
         late_ms = fresh.late_ms(1000 + wall_ms // 2, wall_ms, now)
