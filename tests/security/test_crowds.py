@@ -43,11 +43,11 @@ async def test_the_cluster_and_begun_handshakes_go_first_and_then_the_newest(pki
 
     def arrive(name, tls):
         stream = start_handshake(tls)
-        arrival = listener()
+        pending = listener()
         transport = Mock(is_closing=lambda: False, write=stream.shake, resume_reading=lambda: turns.append(name))
-        arrival.connection_made(transport)
-        arrival.data_received(stream.output())
-        return lambda: arrival.data_received(stream.output())
+        pending.connection_made(transport)
+        pending.data_received(stream.output())
+        return lambda: pending.data_received(stream.output())
 
     finish = arrive("begun", client)
     await async_until(lambda: turns)
@@ -70,7 +70,7 @@ def test_a_crowd_does_not_wait_in_the_queue_of_the_kernel(pki):
         crowd[0].sendall(start_handshake(Tls(str(pki.ca))).output())
         for _ in range(25):
             await asyncio.sleep(0)
-        accepted = len(server.arrivals)
+        accepted = len(server.pending_accepts)
         await server.drain(grace_s=0)
         return accepted
 
@@ -80,13 +80,13 @@ def test_a_crowd_does_not_wait_in_the_queue_of_the_kernel(pki):
 
 async def test_a_peer_that_leaves_while_it_waits_is_forgotten(pki, monkeypatch):
     monkeypatch.setattr(TlsListener, "_work", Mock())
-    monkeypatch.setattr(tls_listener.Arrival, "_on_timeout", Mock())
+    monkeypatch.setattr(tls_listener.PendingAccept, "_on_timeout", Mock())
     server = server_of(pki)
     _, writer = await asyncio.open_connection("127.0.0.1", await server.listen("127.0.0.1", 0))
     writer.write(start_handshake(Tls(str(pki.ca))).output())
     await async_until(lambda: TlsListener._work.called)
     writer.close()
-    await async_until(lambda: not server.arrivals)
+    await async_until(lambda: not server.pending_accepts)
     await server.drain(grace_s=0)
 
 
@@ -95,17 +95,17 @@ async def test_a_handshake_that_waits_for_the_server_outlasts_its_timeout(pki, m
     monkeypatch.setattr(TlsListener, "_work", Mock())
     server = server_of(pki)
     server.limits = Limits(hello_timeout_ms=10)
-    arrival = TlsListener(server, pki.tls())()
+    pending = TlsListener(server, pki.tls())()
     transport = Mock(is_closing=lambda: False)
-    arrival.connection_made(transport)
-    arrival.data_received(start_handshake(Tls(str(pki.ca))).output())
+    pending.connection_made(transport)
+    pending.data_received(start_handshake(Tls(str(pki.ca))).output())
     if delay == "a pause":
-        arrival.shake()
+        pending.shake()
         server.meter._pauses.append((0, inf))
     await asyncio.sleep(0.05)  # timers run in order
     assert not transport.abort.called
     server.meter._pauses.clear()
-    arrival.shake()
+    pending.shake()
     await async_until(lambda: transport.abort.called)
 
 

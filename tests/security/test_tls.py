@@ -123,10 +123,10 @@ async def test_stalled_peers_make_room(pki, start):
             writers.append((await asyncio.open_connection("127.0.0.1", server.port, ssl=context))[1])
             writers[-1].write(start or b"")
         assert await echo(Admin, server.address, ca_file=pki.ca, secret_file=zero_secret(pki)) == b"k"
-        assert len(server.connections) + len(server.arrivals) <= 21 + reserved_connections(20)
+        assert len(server.connections) + len(server.pending_accepts) <= 21 + reserved_connections(20)
         for writer in writers:
             writer.transport.abort()
-        await async_until(lambda: not (server.arrivals or server.newcomers))
+        await async_until(lambda: not (server.pending_accepts or server.newcomers))
 
 
 async def test_the_own_processes_of_a_cluster_get_past_its_limit_of_connections(pki):

@@ -39,7 +39,7 @@ from shardkv.transport.serving.meter import Meter
 from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.transport.serving.server_view import ServerView
 from shardkv.transport.serving.socket_file import SocketFile
-from shardkv.transport.serving.tls_listener import Arrival, TlsListener
+from shardkv.transport.serving.tls_listener import PendingAccept, TlsListener
 from shardkv.wire.frames import Call, Read, Values
 from shardkv.wire.hello import ADMIN_CLIENT, WEB_PROCESS, Identity
 from shardkv.wire.messages import Hello, Op
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S = 1.0
 BACKLOG = 1024
-ARRIVALS_KEPT = 16
+PENDING_ACCEPTS_KEPT = 16
 """At the limit of connections, this many TLS handshakes may continue while older peers have not said who they are."""
 ROWS_PER_TICK = 8192
 """Approximate maximum number of rows that the service gets at once."""
@@ -142,7 +142,7 @@ class Server:
             requires_users=requires_users,
             serves_all_accounts=serves_all_accounts,
         )
-        self.arrivals: dict[Arrival, None] = {}
+        self.pending_accepts: dict[PendingAccept, None] = {}
         """Connections before or in their TLS handshake, the oldest first."""
         self.newcomers: dict[ServerConnection, None] = {}
         """Connections that `admit` has not given a place yet, the oldest first."""
@@ -229,11 +229,11 @@ class Server:
         """Return whether another peer may say who it is. Those that stall before `admit` make way for it."""
         most, reserved = self.limits.connections_max, self.reserved_connections
         most += reserved_connections(most) if reserved is None else reserved
-        while len(self.connections) + len(self.lingering) + len(self.arrivals) >= most:
+        while len(self.connections) + len(self.lingering) + len(self.pending_accepts) >= most:
             if self.lingering:
                 self.lingering.pop().abort()
-            elif len(self.arrivals) > ARRIVALS_KEPT or (self.arrivals and not self.newcomers):
-                next(iter(self.arrivals)).abort()
+            elif len(self.pending_accepts) > PENDING_ACCEPTS_KEPT or (self.pending_accepts and not self.newcomers):
+                next(iter(self.pending_accepts)).abort()
             elif self.newcomers:
                 self._evict(next(iter(self.newcomers)))
             else:
@@ -309,8 +309,8 @@ class Server:
         self.draining = self.busy = True
         for listener in self._listeners:
             listener.close()
-        for arrival in list(self.arrivals):
-            arrival.abort()
+        for pending in list(self.pending_accepts):
+            pending.abort()
         end = self.loop.time() + grace_s
         while any(connection.in_flight for connection in self.connections) and self.loop.time() < end:
             await asyncio.sleep(0.01)

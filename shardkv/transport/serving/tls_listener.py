@@ -28,7 +28,7 @@ ACCEPTS_PER_TICK = 64
 class ListeningServer(ServerView, Protocol):
     """The server of a listener. `Server` implements and describes the members."""
 
-    arrivals: dict[Arrival, None]
+    pending_accepts: dict[PendingAccept, None]
     new_connection: Callable[[ServerView], ServerConnection]
 
     def port_sockets(self) -> list[Any]: ...
@@ -44,26 +44,26 @@ class TlsListener:
     def __init__(self, server: ListeningServer, tls: Tls) -> None:
         self.server = server
         self.tls = tls
-        self._urgent: dict[Arrival, None] = {}
+        self._urgent: dict[PendingAccept, None] = {}
         """Handshakes that are half done, and those of the cluster's own processes. They go first, in order."""
-        self._new: dict[Arrival, None] = {}
+        self._new: dict[PendingAccept, None] = {}
         self._tasks = Tasks()
         self._accepting = 0
         """Number of accepted sockets that the server does not count yet."""
         self._is_scheduled = False
 
-    def __call__(self) -> Arrival:
-        return Arrival(self)
+    def __call__(self) -> PendingAccept:
+        return PendingAccept(self)
 
-    def add(self, arrival: Arrival, *, is_urgent: bool) -> None:
+    def add(self, pending: PendingAccept, *, is_urgent: bool) -> None:
         """Give a turn to a connection that has received data."""
-        self.discard(arrival)
-        (self._urgent if is_urgent else self._new)[arrival] = None
+        self.discard(pending)
+        (self._urgent if is_urgent else self._new)[pending] = None
         self._schedule()
 
-    def discard(self, arrival: Arrival) -> None:
-        self._urgent.pop(arrival, None)
-        self._new.pop(arrival, None)
+    def discard(self, pending: PendingAccept) -> None:
+        self._urgent.pop(pending, None)
+        self._new.pop(pending, None)
 
     def _schedule(self) -> None:
         if (self._urgent or self._new) and not self._is_scheduled:
@@ -76,9 +76,9 @@ class TlsListener:
         end = now + max(HANDSHAKES_S_PER_TICK, share_s)
         try:
             while (self._urgent or self._new) and monotonic() < end:
-                arrival = next(iter(self._urgent) if self._urgent else reversed(self._new))
-                self.discard(arrival)
-                arrival.shake()
+                pending = next(iter(self._urgent) if self._urgent else reversed(self._new))
+                self.discard(pending)
+                pending.shake()
             for listening in self.server.port_sockets():
                 with suppress(OSError), listening.dup() as own:  # usually, none waits
                     self._accept_waiting(own)
@@ -89,7 +89,7 @@ class TlsListener:
     def _accept_waiting(self, listening: socket.socket) -> None:
         """uvloop accepts one connection in each tick. So a burst would wait in the kernel, the oldest first."""
         server = self.server
-        room = server.limits.connections_max - len(server.connections) - len(server.arrivals) - self._accepting
+        room = server.limits.connections_max - len(server.connections) - len(server.pending_accepts) - self._accepting
         listening.settimeout(0)
         for _ in range(min(ACCEPTS_PER_TICK, room)):
             self._tasks.start(self._adopt(listening.accept()[0]))
@@ -104,7 +104,7 @@ class TlsListener:
             self._accepting -= 1
 
 
-class Arrival(asyncio.Protocol):
+class PendingAccept(asyncio.Protocol):
     """An accepted connection, until it turns out to be plain or its handshake is complete."""
 
     def __init__(self, listener: TlsListener) -> None:
@@ -120,7 +120,7 @@ class Arrival(asyncio.Protocol):
         server, self._transport = self._server, cast(asyncio.Transport, transport)
         self._allow(server.limits.hello_timeout_ms / 1000)
         server.make_room()  # without room it continues until the next one arrives, to learn why it is refused
-        server.arrivals[self] = None
+        server.pending_accepts[self] = None
 
     def data_received(self, data: bytes) -> None:
         if not self._is_tls and data[0] != HANDSHAKE_START:
@@ -193,5 +193,5 @@ class Arrival(asyncio.Protocol):
 
     def _leave(self) -> None:
         self._timer.cancel()
-        self._server.arrivals.pop(self, None)
+        self._server.pending_accepts.pop(self, None)
         self._listener.discard(self)
