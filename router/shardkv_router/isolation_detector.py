@@ -3,9 +3,9 @@
 The cluster may just as well be down, and the shards that the router still reaches may be all that is left. So it
 refuses nobody, and does nothing unless another router may be better off.
 
-Then it closes the connections of the clients that know other routers, and answers their next hello late.
-They try their routers in overlapping attempts (`shardkv.transport.overlap`), so they return only if no other answers.
-A client whose timeout is too short for that says so after its first attempt, and is answered at once.
+Then it closes the connections of the clients that know other routers, and answers their next hello late. They try their
+routers in overlapping attempts (`shardkv.transport.staggered_connect`), so they return only if no other answers. A
+client whose timeout is too short for that says so after its first attempt, and is answered at once.
 
 Other clients may have an alternative without saying so: Redis clients, and all that are behind a load
 balancer. For them it fails its readiness probe, and closes those connections that wait for what it cannot serve. Their

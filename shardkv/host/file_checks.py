@@ -18,7 +18,7 @@ from shardkv.host.findings import HostFinding
 from shardkv.host.layout import USER, HostRecord
 from shardkv.host.old_cluster import as_user
 from shardkv.servers.config import Config, load_config
-from shardkv.transport.chains import refusal
+from shardkv.transport.certificate_check import refusal
 from shardkv.transport.tls import Tls
 
 _PARTS = ("ca", "cert", "key")

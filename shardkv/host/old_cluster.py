@@ -31,7 +31,7 @@ from shardkv.launcher.secure import certificate_names
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
 from shardkv.servers.config import SECURE_FILES, Config
 from shardkv.topology.users import ANONYMOUS
-from shardkv.transport.chains import refusal
+from shardkv.transport.certificate_check import refusal
 from shardkv.transport.old_access import OldAccess
 from shardkv.transport.security.certificates import KeyPair
 from shardkv.transport.tls import Tls

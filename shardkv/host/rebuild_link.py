@@ -18,7 +18,7 @@ import msgspec
 
 from shardkv.errors import LaunchError, ShardKVError, UnavailableError
 from shardkv.host.members import TIMEOUT_S
-from shardkv.transport.chains import new_context
+from shardkv.transport.certificate_check import new_context
 
 REBUILD_PORT = 7398
 """In the range that the machines open to each other, above the ports of routers."""

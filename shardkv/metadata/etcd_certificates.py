@@ -5,7 +5,7 @@ import ssl
 from collections.abc import Sequence
 
 from shardkv.transport.address import Address, format_address
-from shardkv.transport.chains import NO_CHECK_TIME, expiry_of, new_context
+from shardkv.transport.certificate_check import NO_CHECK_TIME, expiry_of, new_context
 
 TIMEOUT_S = 1.5
 

@@ -51,8 +51,8 @@ from shardkv.transport.address import (
 from shardkv.transport.dial import dial
 from shardkv.transport.loop import PAUSE_MAX_S, Backoff
 from shardkv.transport.outbox import set_socket_options, write_frame
-from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.transport.refusal_log import TEXT_LENGTH_MAX
+from shardkv.transport.staggered_connect import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.wire.frames import (
     HEADER_BYTES,
     LARGE_BYTES,

@@ -19,7 +19,7 @@ lazy import hashlib
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB
 from shardkv.transport.address import is_socket
-from shardkv.transport.chains import chain_expiry, new_context, refusal
+from shardkv.transport.certificate_check import chain_expiry, new_context, refusal
 from shardkv.wire.hello import TlsError
 from shardkv.wire.messages import Hello
 

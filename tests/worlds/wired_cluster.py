@@ -19,7 +19,7 @@ from unittest import mock
 
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
-from shardkv.transport.overlap import OVERLAP_MAX_S
+from shardkv.transport.staggered_connect import OVERLAP_MAX_S
 from tests.worlds.forked import start_module
 from tests.worlds.ports import kept_port
 from tests.worlds.proxy import Proxy
@@ -182,7 +182,7 @@ def few_connection_attempts() -> contextlib.AbstractContextManager[object]:
 
     On a busy machine, four attempts per second and caller are more than the proxies accept, and they never catch up.
     """
-    return mock.patch("shardkv.transport.overlap.OVERLAP_MIN_S", OVERLAP_MAX_S)
+    return mock.patch("shardkv.transport.staggered_connect.OVERLAP_MIN_S", OVERLAP_MAX_S)
 
 
 @contextlib.contextmanager

@@ -1,7 +1,7 @@
 """`Dialer`: opens a blocking connection to whichever router answers first, for `Client`, its watches and `Admin`.
 
 Attempts run in the calling thread while each ends quickly. Once one has met silence, they overlap, each in a thread of
-its own: see `shardkv.transport.overlap`.
+its own: see `shardkv.transport.staggered_connect`.
 
 Invariant: of the connections that the attempts open, one is returned and all others are closed.
 """
@@ -23,7 +23,7 @@ from shardkv.client.core.retries import CONNECT_NEEDS_S, pause_s
 from shardkv.errors import DeadlineExceeded, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.address import Address, format_address
-from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, HURRIED_S, overlap_after_s
+from shardkv.transport.staggered_connect import ATTEMPT_TIMEOUT_S, HURRIED_S, overlap_after_s
 from shardkv.wire.hello import Identity, TlsError
 from shardkv.wire.messages import Hello
 

@@ -15,7 +15,7 @@ from tests.worlds.waiting import until
 def silent(monkeypatch):
     """The address of a socket that accepts connections and never answers."""
     monkeypatch.setattr("shardkv.client.blocking.dialer.ALONE_TIMEOUT_S", 0.02)
-    monkeypatch.setattr("shardkv.transport.overlap.OVERLAP_MIN_S", 0.02)
+    monkeypatch.setattr("shardkv.transport.staggered_connect.OVERLAP_MIN_S", 0.02)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 

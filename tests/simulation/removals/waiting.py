@@ -2,7 +2,7 @@
 
 from shardkv.client.blocking import dialer
 from shardkv.client.blocking.transport import BlockingTransport
-from shardkv.transport import overlap
+from shardkv.transport import staggered_connect
 from shardkv.transport.serving.admission.open_requests import OpenRequests
 from shardkv_node.transactions.leased_claims import LeasedClaims
 from shardkv_node.writes import write_frames
@@ -52,7 +52,7 @@ WAITING_REMOVALS = {
     "T34/overlap": (
         "most_addresses_lead_to_a_frozen_router",
         NOT_FOUND,
-        (overlap.overlap_after_s, "return min(", "return ATTEMPT_TIMEOUT_S or min("),
+        (staggered_connect.overlap_after_s, "return min(", "return ATTEMPT_TIMEOUT_S or min("),
     ),
     "T34/ping": (
         "router_of_an_admin_freezes",
