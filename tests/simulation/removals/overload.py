@@ -173,10 +173,10 @@ OVERLOAD_REMOVALS = {
         "refused halfway",
         (Window.refuses, "began_at >= self._closed_at", "True"),
     ),
-    "O17/heirs": (
+    "O17/children": (
         "overload_from_a_task_that_is_part_of_the_burst",
         "long backlog",
-        (task_age, "if not heirs.are_complete:", "if True:"),
+        (task_age, "if not children.are_complete:", "if True:"),
     ),
     "O17/key": (
         "some_calls_of_a_function_overload_a_key",

@@ -1,8 +1,8 @@
 """`TaskAge`: since when a task has been making calls. A closed queue refuses only the tasks that are younger (O17).
 
 A job may continue in tasks of its own, as with `gather`, so those inherit its age. But a server's handlers are the
-tasks of one old task too. So once a task starts more while its earlier heirs still wait in a queue, it has no further
-heirs.
+tasks of one old task too. So once a task starts more while its earlier children still wait in a queue, it has no
+further children.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ import msgspec
 from shardkv.client.aio.flow.window import LoopTick, now
 
 
-class Heirs(msgspec.Struct, eq=False, gc=False):
+class ChildTasks(msgspec.Struct, eq=False, gc=False):
     """The tasks that have inherited the age of one task."""
 
     waiting: int = 0
@@ -29,12 +29,12 @@ class TaskAge(msgspec.Struct, eq=False, gc=False):
     began_at: float
     task: ref[asyncio.Task[object]] | None = None
     """None before `keep`."""
-    siblings: Heirs | None = None
+    siblings: ChildTasks | None = None
     """Those that it belongs to, if it has inherited `began_at`."""
-    heirs: Heirs | None = None
+    children: ChildTasks | None = None
 
     def keep(self) -> None:
-        """Store it for the later calls and the heirs of the running task. That takes three objects, so wait first."""
+        """Store it for the later calls and the children of the running task. That takes three objects, so wait first."""
         if self.task is None and (task := asyncio.current_task()) is not None:
             self.task = ref(task)
             _AGE.set(self)
@@ -50,11 +50,11 @@ def task_age(tick: Callable[[], LoopTick]) -> TaskAge:
         return inherited
     age = TaskAge(now())
     if inherited is not None:
-        heirs = inherited.heirs = inherited.heirs or Heirs()
-        if heirs.waiting and not heirs.are_complete:
-            heirs.are_complete = heirs.tick is not tick()
-        if not heirs.are_complete:
-            heirs.tick, age.began_at, age.siblings = tick(), inherited.began_at, heirs
+        children = inherited.children = inherited.children or ChildTasks()
+        if children.waiting and not children.are_complete:
+            children.are_complete = children.tick is not tick()
+        if not children.are_complete:
+            children.tick, age.began_at, age.siblings = tick(), inherited.began_at, children
     return age
 
 
