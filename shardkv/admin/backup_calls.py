@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from shardkv.admin.admin_connection import TIME_LEFT, AdminConnection
-from shardkv.client.core.endurance import Endurance
+from shardkv.client.core.overload_retry import OverloadRetry
 from shardkv.errors import InvalidArgument
 from shardkv.write_batch import Text, pack_text
 lazy from shardkv.backup.cluster import RETRIED, Cluster
@@ -67,7 +67,7 @@ class BackupCalls:
         """Return a client that can move the largest keys and values of the cluster, and outlasts an overload."""
         cluster = self._for_backup(0, None)
         client = self._client(keyspace, cluster.limits())
-        client._endurance = Endurance(cluster.limit.ends_at)
+        client._overload_retry = OverloadRetry(cluster.limit.ends_at)
         return client
 
     def create_backup(

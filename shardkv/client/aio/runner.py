@@ -17,8 +17,8 @@ from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
-from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.inner_calls import check_inner_calls
+from shardkv.client.core.overload_retry import OverloadRetry
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
 from shardkv.errors import ReadOnly, ShardKVError
@@ -39,7 +39,7 @@ class AsyncRunner:
         """Equal for clients that are known to share their keys."""
         self._timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
         self._sessions = SessionPool() if retry_writes else None
-        self._endurance: Endurance | None = None
+        self._overload_retry: OverloadRetry | None = None
         """Set by a task whose calls must outlast an overload."""
         self._closed = False
 
@@ -146,7 +146,7 @@ class AsyncRunner:
         queued: QueuedRequests | None = None,  # asyncio only
     ) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
-        attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
+        attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._overload_retry)
         queued = queued or QueuedRequests(self._transport.running_windows, timeout_s)  # asyncio only
         try:
             if exchange == self._transport.exchange:  # asyncio only

@@ -8,7 +8,7 @@
     calls, outcome               the state of one call, and what a reply or a lost connection means for it
     atomic_batch                 when a batch is a plain write, and when a transaction
     retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect
-    endurance                    lets the calls of a restore outlast an overload
+    overload_retry               lets the calls of a restore outlast an overload
     direct, direct_page          the calls that bypass the router
     scan, range_delete, partial  operations that take several requests, and results that lack shards
     scan_many                    many ranges in one request

@@ -3,8 +3,8 @@
 import pytest
 
 from shardkv.client.core.calls import WriteCall, complete
-from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.outcome import ConnectionLost, Outcome
+from shardkv.client.core.overload_retry import OverloadRetry
 from shardkv.client.core.retries import PAUSE_INITIAL_S, PAUSE_MAX_S, Attempts, SessionPool, pause_s, retry_after_s
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.errors import DeadlineExceeded, Draining, OutcomeUnknown, Overloaded
@@ -56,11 +56,11 @@ def full_for(milliseconds: int) -> Overloaded:
 
 
 def run_write(
-    *outcomes: Outcome, answer_s: float = 0.001, oversleep_s: float = 0.0, endurance: Endurance | None = None
+    *outcomes: Outcome, answer_s: float = 0.001, oversleep_s: float = 0.0, overload_retry: OverloadRetry | None = None
 ) -> tuple[list[float], type]:
     """Return when a write with a timeout of 5 s is sent, and the class of its error. The last outcome repeats."""
     call = WriteCall(Write(0, 0, 0, None, b"", 0, PUT, [b"k"], [b"v"]))
-    attempts = Attempts([call], SessionPool(), 5.0, 5.0, endurance)
+    attempts = Attempts([call], SessionPool(), 5.0, 5.0, overload_retry)
     now = 0.0
     sent_at: list[float] = []
     while window := attempts.window():
@@ -105,10 +105,10 @@ def test_refusals_do_not_hide_that_an_earlier_copy_may_have_been_applied() -> No
 def test_a_long_task_outlasts_an_overload_with_its_late_answers_but_no_other_outage() -> None:
     silence = ConnectionLost("No answer.", sent=True, timed_out=True)
     overload = [BEHIND, silence, DeadlineExceeded("Late.")] * 300
-    assert run_write(*overload, Written(0, 0), answer_s=5, endurance=Endurance())[1] is type(None)
-    assert run_write(BEHIND, silence, answer_s=5, endurance=Endurance())[1] is OutcomeUnknown
-    assert run_write(BEHIND, Draining("Away."), endurance=Endurance())[1] is Draining
-    assert run_write(*overload, Written(0, 0), answer_s=5, endurance=Endurance(ends_at=0))[1] is not type(None)
+    assert run_write(*overload, Written(0, 0), answer_s=5, overload_retry=OverloadRetry())[1] is type(None)
+    assert run_write(BEHIND, silence, answer_s=5, overload_retry=OverloadRetry())[1] is OutcomeUnknown
+    assert run_write(BEHIND, Draining("Away."), overload_retry=OverloadRetry())[1] is Draining
+    assert run_write(*overload, Written(0, 0), answer_s=5, overload_retry=OverloadRetry(ends_at=0))[1] is not type(None)
 
 
 def test_a_watch_keeps_the_pause_too() -> None:

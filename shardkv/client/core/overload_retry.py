@@ -1,4 +1,4 @@
-"""`Endurance`: lets the calls of a long task, such as a restore, outlast any overload. Without I/O.
+"""`OverloadRetry`: lets the calls of a long task, such as a restore, outlast any overload. Without I/O.
 
 The calls themselves are retried, so a scan keeps its place, and a write its id. Other failures still end a call.
 """
@@ -13,7 +13,7 @@ OVERLOADED_FOR_TIMEOUTS = 4
 """For this many timeouts after a refusal, a late answer is blamed on the overload too."""
 
 
-class Endurance:
+class OverloadRetry:
     """The state of one client. `ends_at`: the limit of the task."""
 
     def __init__(self, ends_at: float = inf) -> None:
