@@ -1,4 +1,4 @@
-"""What a transport offers if it has a short way for a plain get or put. Only the blocking one does."""
+"""What a transport offers if it has a fast path for a plain get or put. Only the blocking one does."""
 
 from typing import Any, Protocol
 
@@ -9,7 +9,7 @@ ORDINARY: Any = sentinel("ORDINARY")
 """The result of a call that must take the usual way. Nothing was sent."""
 
 
-class LoneCalls(Protocol):
+class FastPath(Protocol):
     """`runner`: the client that makes the call."""
 
     def get(self, runner: Any, key: object, limits: Limits) -> Any:

@@ -1,4 +1,4 @@
-"""The short way of a plain get or put: its frame goes straight to the node, and no `ClientCall` is created.
+"""The fast path of a plain get or put: its frame goes straight to the node, and no `ClientCall` is created.
 
 If anything but a plain success comes back, the call is created afterwards, and the usual code continues with it.
 
@@ -12,7 +12,7 @@ from shardkv.base.forks import SAME_PROCESS
 from shardkv.base.units import Ttl, seconds_to_ms
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ReadCall, RowsCall, WriteCall, complete
-from shardkv.client.core.lone_calls import ORDINARY
+from shardkv.client.core.fast_path import ORDINARY
 from shardkv.client.core.outcome import Outcome
 from shardkv.client.core.retries import TIMEOUT_S_MAX
 from shardkv.limits import Limits
