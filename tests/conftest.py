@@ -136,7 +136,7 @@ def pytest_sessionfinish() -> None:
     if adapters := sys.modules.get("shardkv.contrib.clients"):
         for client in adapters._clients.values():
             client.close()
-    if tasks := sys.modules.get("shardkv.client.blocking.locating"):
+    if tasks := sys.modules.get("shardkv.client.blocking.client_cache"):
         for cached in gc.get_referents(tasks._client):  # an `lru_cache` has no other way to list its values
             if isinstance(cached, tasks.Client):
                 cached.close()

@@ -22,7 +22,7 @@ from shardkv.importing.tasks import ImportMeter, Note
 from shardkv.key_owners import owners_with, possible_prefixes, repair_all, search
 from shardkv.layers.owners import ALL_KEYS, KeyOwner, starting_with
 lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.blocking.locating import client_at
+lazy from shardkv.client.blocking.client_cache import client_at
 lazy from shardkv.client.core.locator import Locator
 
 SEARCH_PAGES_MIN = 4

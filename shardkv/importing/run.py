@@ -26,7 +26,7 @@ from shardkv.importing.storing import check_site, has_lost_site, store_columns, 
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.limits import are_provisional
 lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.blocking.locating import client_at
+lazy from shardkv.client.blocking.client_cache import client_at
 lazy from shardkv.client.core.locator import Locator
 lazy from shardkv.importing.record_loader import RecordLoader, adopt_migrations
 

@@ -22,7 +22,7 @@ from shardkv.errors import LaunchError
 from shardkv.servers.server_command import combined
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.base.secret_file import SecretFile
-lazy from shardkv.client.blocking.locating import use_login
+lazy from shardkv.client.blocking.client_cache import use_login
 lazy from shardkv.client.core.target import to_target
 lazy from shardkv.wire.messages import Login
 

@@ -9,7 +9,7 @@ from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
-from shardkv.client.core.inner_calls import check_inner_calls
+from shardkv.client.core.nested_calls import check_nested_calls
 from shardkv.client.core.overload_retry import OverloadRetry
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
@@ -75,7 +75,7 @@ class BlockingRunner:
         if self._closed:
             raise closed_error()
         if RUNNING.get():
-            check_inner_calls(self._scope, [call])
+            check_nested_calls(self._scope, [call])
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
         deadline = time.monotonic() + timeout_s
         calls = (call,)
@@ -102,7 +102,7 @@ class BlockingRunner:
         """
         self._check_open()
         if RUNNING.get():
-            check_inner_calls(self._scope, calls)
+            check_nested_calls(self._scope, calls)
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
         deadline = time.monotonic() + timeout_s
         self._drive(calls, timeout_s, deadline, first or self._transport.exchange)

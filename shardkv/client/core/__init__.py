@@ -16,7 +16,7 @@
     watch, watch_groups, watch_cursor, watch_state
                                  watches; the node's watch/WATCH.md has the rules
     tracing, spans               OpenTelemetry; aio/traced.py gives the calls their spans
-    transaction_calls, inner_calls, snapshot_calls, lock_positions
+    transaction_calls, nested_calls, snapshot_calls, lock_positions
                                  the calls of transactions, snapshots and locks
 
 Invariant: a write that may have been applied is retried only with its write id. Without an answer or a final refusal,

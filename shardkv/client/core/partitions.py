@@ -25,7 +25,7 @@ from shardkv.wire.frames import Request, route_of
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
 from shardkv.wire.partitions import Divide, RangeDivision, RangePart, Tokens
 from shardkv.wire.snapshot import InSnapshot, SnapshotName
-lazy from shardkv.client.blocking.locating import client_at
+lazy from shardkv.client.blocking.client_cache import client_at
 
 CLOCKS_AGREE_MS = 2000
 

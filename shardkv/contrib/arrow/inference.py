@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from shardkv.client.blocking.locating import client_at
+from shardkv.client.blocking.client_cache import client_at
 from shardkv.client.core.partitions import KeyPartition, scan_of
 from shardkv.contrib.arrow.column_warnings import LossWarning, warn
 from shardkv.contrib.arrow.reading import NEEDS_ESCAPE, ROW_COLUMNS, from_stored, refuse_msgpack

@@ -22,7 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import types
 
-from shardkv.client.blocking.locating import client_at
+from shardkv.client.blocking.client_cache import client_at
 from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_origin_ms
 from shardkv.contrib.arrow.column_warnings import ColumnWarnings
 from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from shardkv import Admin, Client, ClusterMismatch, InvalidArgument, RouterUnavailable, UnavailableError
-from shardkv.client.blocking.locating import client_at
+from shardkv.client.blocking.client_cache import client_at
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.wire.hello import Identity
 from tests.shardkv.cli.kept_cluster import keep_cluster

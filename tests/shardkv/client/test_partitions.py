@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import Admin, AsyncClient, InvalidArgument, SnapshotLost, Table
 from shardkv.cli.admin.cluster_status import _snapshots
-from shardkv.client.blocking import locating
+from shardkv.client.blocking import client_cache
 from shardkv.client.core.calls import PageCall
 from tests.worlds.waiting import until
 
@@ -162,6 +162,6 @@ def test_a_worker_in_a_container_waits_for_a_router_that_restarts(shared_cluster
         partitions = pickle.loads(pickle.dumps(db.partitions()))
     refusals = [True]
     monkeypatch.setattr(socket, "gethostname", lambda: "other")
-    monkeypatch.setattr(locating, "_is_closed_loopback", lambda *_: refusals and refusals.pop())
+    monkeypatch.setattr(client_cache, "_is_closed_loopback", lambda *_: refusals and refusals.pop())
     assert rows_of(partitions) == [(b"a", b"1")]
     assert not refusals

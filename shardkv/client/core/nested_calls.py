@@ -14,7 +14,7 @@ _CHANGING = _CREATING | {Kind.DELETE, Kind.EXPIRE, Kind.POP}
 _NO_KEYS = (Kind.HOME, Kind.RANGE)
 
 
-def check_inner_calls(scope: object, calls: Sequence[ClientCall]) -> None:
+def check_nested_calls(scope: object, calls: Sequence[ClientCall]) -> None:
     """Raise InvalidArgument if a call would make the transaction around it conflict with itself again."""
     for call in calls:
         if isinstance(call, WriteCall):
