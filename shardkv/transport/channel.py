@@ -489,7 +489,7 @@ class _ChannelProtocol(asyncio.Protocol):
         self._silent_checks = 0
         self._slow_checks = 0
         self._oldest_id: int | None = None
-        """Of the unanswered requests at the last check."""
+        """The id of the oldest unanswered request at the last check."""
         self._has_received = False
         """Whether data came since the last check."""
         self._unsent_bytes = 0

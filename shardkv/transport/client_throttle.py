@@ -19,7 +19,7 @@ from shardkv.wire.operations import Work, is_short, rank_of, work_of
 SENT_PER_ANSWER = 1.6
 """The node must still refuse enough to keep its requests ranked."""
 SENT_SHARE_MIN = 0.05
-"""Without answers, the sender would not learn that it may send more."""
+"""The least share that is sent. Without answers, the sender would not learn that it may send more."""
 ANSWER_WEIGHT = 0.15
 """Weight of the newest answer in the average."""
 

@@ -46,7 +46,7 @@ class OldAccess(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def serves_all_accounts(self) -> bool:
-        """As in `Guard`. Without users, only --insecure can have allowed another address than loopback."""
+        """Whether other accounts need no login. Without users, only --insecure can have allowed a remote address."""
         return self.insecure or not all(map(is_loopback, self.ips))
 
     def covers(self, sockname: Any) -> bool:

@@ -45,7 +45,7 @@ class Passwords:
         self._waiting: dict[bytes, _Attempt] = {}
         self._hashing = b""
         self._attempts: Counter[str | tuple[str, str]] = Counter()
-        """By host, and by host and name, since no attempt was waiting."""
+        """The number of attempts since the queue was last empty: by host, and by host and name."""
         self._worker: asyncio.Task[None] | None = None
         self._refusals = RefusalLog()
 

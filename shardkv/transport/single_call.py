@@ -10,7 +10,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 
 TLS_HANDSHAKE_S = 0.8
-"""It cannot be longer: with a silent store, a status must still fit in the 4 s that the web process waits."""
+"""The timeout of a TLS handshake. With a silent store, a status must still fit in the 4 s of the web process."""
 
 
 async def call_once(

@@ -52,7 +52,7 @@ class Contexts:
     """Unix time at which the first certificate of the chain that clients use expires."""
     certificate: bytes = b""
     authorities: Sequence[bytes] = ()
-    """These two are in DER form."""
+    """The certificate and the authorities are in DER form."""
 
 
 class Tls:

@@ -35,13 +35,13 @@ PATIENCE_S = 120.0
 CONNECT_WAIT_S = 1.5
 CONNECT_POLL_S = 0.002
 UNREACHED_S = 60.0
-"""After a wait for a node in vain, pages do not wait for it for this long. A firewall may hide it."""
+"""How long pages skip a node after one wait for it in vain. A firewall may hide it."""
 
 log = logging.getLogger("shardkv.client.partitions")
 
 
 class _Unreached(dict[str, float]):
-    """By node: until when pages do not wait for a connection."""
+    """For each node, the time until which pages do not wait for a connection."""
 
 
 @dataclass

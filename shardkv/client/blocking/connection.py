@@ -75,7 +75,7 @@ class BlockingConnection:
     address: Address
     """The address passed to `open`."""
     hello: Hello
-    """That of the peer."""
+    """The hello of the peer."""
 
     def __init__(self, sock: socket.socket, label: str, limits: Limits, tls: TlsSocket | None = None) -> None:
         self.label = label

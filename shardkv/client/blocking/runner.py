@@ -28,7 +28,7 @@ class BlockingRunner:
         self.keyspace = keyspace
         self._transport = transport
         self._scope = (transport.addresses, keyspace)
-        """Equal for clients that are known to share their keys."""
+        """A value that is equal for clients that are known to share their keys."""
         self._timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
         self._sessions = SessionPool() if retry_writes else None
         self._overload_retry: OverloadRetry | None = None

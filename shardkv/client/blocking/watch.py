@@ -27,7 +27,7 @@ from shardkv.wire.messages import NOTHING, Op
 from shardkv.wire.watch import WatchPage
 
 CONNECT_TIMEOUT_S = 3.0
-"""For one attempt to reconnect. A poll may take this much longer than its `wait`."""
+"""The timeout of one attempt to reconnect. A poll may take this much longer than its `wait`."""
 REPLACEABLE_SILENCE_S = 2.0
 """Instead of `silence_timeout_ms`, if another router could answer."""
 

@@ -1,4 +1,4 @@
-"""`ClusterBond`: decides which cluster a client uses, from the hellos of routers. It does no I/O.
+"""`ClusterBond`: pins a client to one cluster, which it chooses from the hellos of routers. It does no I/O.
 
     the cluster was chosen by      a router of another cluster is accepted
     its id, or a running command   never
@@ -43,11 +43,11 @@ class ClusterBond:
     is_in_test: ClassVar[bool] = False
     """Set by the pytest plugin while its cluster is the default one."""
     with_real_default: ClassVar[WeakSet[ClusterBond]] = WeakSet()
-    """Those of the clients that got no address, outside such a test. They must not use their cluster during one."""
+    """The bonds of clients that got no address outside a test. They must not use their cluster during one."""
 
     def __init__(self, cluster_id: str | None = None, *, stays: bool = False, folder: ClusterFolder | None = None):
         self.cluster_id = cluster_id
-        """None until the client has reached a cluster, unless it was given one."""
+        """The id of the client's cluster. None until it has reached one, unless it was given an id."""
         self.stays = stays
         """Whether the client must never continue in another cluster."""
         self.folder = folder
@@ -61,7 +61,7 @@ class ClusterBond:
         self.moved_at = -inf
         """When it last continued in one, on the monotonic clock."""
         self._lineage: Lineage | None = None
-        """That of its cluster. None: it has not connected yet."""
+        """The lineage of the client's cluster. None: it has not connected yet."""
         self._has_met_writable = False
         self._source: str | None = None
         """The source of its standby, from a refusal until the next connection. After that, it may be outdated."""

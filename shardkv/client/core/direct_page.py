@@ -94,7 +94,7 @@ def direct_page(call: PageCall, view: KeyspaceView) -> DirectPage | None:
 
 
 def direct_count(call: CountCall, view: KeyspaceView) -> DirectPage | None:
-    """Do the same for the first step of a count. A router continues with the shards that it leaves."""
+    """Plan the first step of a count as requests to the nodes. A router continues with the remaining shards."""
     count = cast(Count, call.message)
     by_node = shards_by_node(view.shards)
     if view.partition != "hash" or len(by_node) > NODES_MAX:

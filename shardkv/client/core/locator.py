@@ -19,12 +19,12 @@ class Locator:
     addresses: str
     keyspace: str
     ca_file: str | None
-    """None: no TLS. Empty: the CAs of the system."""
+    """The file of the trusted CAs. None: no TLS. Empty: the CAs of the system."""
     timeout_s: float
     direct: bool
     limits: Limits = field(default=DEFAULT_LIMITS, repr=False)
     identity: Identity | None = field(default=None, repr=False, compare=False)
-    """That of the client, until it is pickled."""
+    """The identity of the client. It is not pickled."""
     machine: str = field(default="", repr=False, compare=False)
     """The name of the host that has first pickled it."""
     pickled_bond: BondFields = field(default=(None, False, None), repr=False, compare=False)

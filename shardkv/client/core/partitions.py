@@ -36,7 +36,7 @@ class SharedSnapshot(NamedTuple):
     name: SnapshotName
     keep_s: float
     taken_ms: int
-    """On the clock of the client that took it."""
+    """When the partition was created, on the clock of that client."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -84,7 +84,7 @@ class KeyPartition:
 
 
 class DivideCall(ClientCall):
-    """Its result is a list of partitions. It takes a request for every few shards."""
+    """Divides a range into a list of partitions. It takes a request for every few shards."""
 
     def __init__(
         self, locator: Locator, start: bytes, stop: bytes | None, size: int | str, snapshot: SharedSnapshot | None

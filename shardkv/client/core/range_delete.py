@@ -32,7 +32,7 @@ class DeleteRangeCall(ClientCall):
         self._id = os.urandom(SESSION_ID_BYTES)
         self._requests = 0
         self.may_drop = False
-        """As in `DeleteRange`."""
+        """Whether the servers may drop whole shards; see `DeleteRange.may_drop`."""
         self.is_complete = False
         self._pauses = False
         self._step_remaining: int | None = None

@@ -71,7 +71,7 @@ class ScanPlan:
         is_short = limit is not None and limit <= SHORT_SCAN_ROWS
         self._page_bytes = max(request.page_bytes, SHORT_PAGE_BYTES) if is_short else request.page_bytes
         self._ends_soon = limit is not None
-        """See `PageCall`. After an empty page, a router takes over: it skips many empty shards with one request."""
+        """Whether the scan may end soon. After an empty page, a router takes over, and skips many shards at once."""
         self._is_first = True
         self.new_call: Callable[[ScanRequest], PageCall] = PageCall
         self.with_ttl = request.with_ttls

@@ -36,7 +36,7 @@ class ManyPagesCall(ClientCall):
     result: ManyPages | None
     _message: ScanMany
     _divided: DividedScans | None = None
-    """None: the last request went to a router."""
+    """How the last request was divided among nodes. None: it went to a router."""
 
     def __init__(self, request: ScanMany) -> None:
         super().__init__(Op.SCAN_MANY, request, ManyPages.decode)

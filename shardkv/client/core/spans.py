@@ -138,7 +138,7 @@ class CallSpan:
         self.span = span
         self.is_open = True
         self.can_fail = True
-        """False: an error gives it attributes, but not the status, since the program's call may still succeed."""
+        """Whether an error sets the status of the span. If not, it only adds attributes: the call may still succeed."""
         self._spans = spans
         self._detours: set[str] = set()
         self.tokens: list[Token[Any]] = [TRACED_CALL.set(self if covers_requests else None)]

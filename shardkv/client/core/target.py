@@ -35,7 +35,7 @@ class _Default(str):
 
 
 class DefaultSeconds(float):
-    """The same for a time."""
+    """A default number of seconds, which can be told from one that the caller has passed."""
 
 
 class _DefaultTrue(int):
@@ -55,7 +55,7 @@ class Target(str):
     me: Identity
     keyspace: str
     named_keyspace: str | None
-    """None: the URL has no keyspace, so `keyspace` is only the default."""
+    """The keyspace in the URL. None: it has none, so `keyspace` is only the default."""
     options: UrlParts
 
     def __new__(

@@ -71,13 +71,13 @@ class Event[Key, Value](msgspec.Struct, frozen=True):
     kind: Literal["put", "delete", "expire", "ready"]
     """What happened to the key. ready: all initial rows have been delivered."""
     key: Key | Any = None
-    """None for `ready`."""
+    """The key that has changed. None for `ready`."""
     value: Value | Any = None
-    """None unless it is a put, and with `keys_only`."""
+    """The new value of a put. None for other events, and with `keys_only`."""
     version: int = 0
     """The version of the write; 0 for `ready`."""
     ttl: float | None = None
-    """Of a put: the seconds until the key expires, `math.inf` if it never does. If the network has delayed the watch's
+    """For a put, the seconds until the key expires; `math.inf` if it never does. If the network has delayed the watch's
     request, it can be too short by that delay."""
 
 
@@ -134,7 +134,7 @@ class WatchPlan:
 
     @property
     def first_span(self) -> Span:
-        """Its keys. A `WatchSet` has more."""
+        """The range of the watched keys. A `WatchSet` has further ranges."""
         return self._cursor.start, self._cursor.stop
 
     # Calls

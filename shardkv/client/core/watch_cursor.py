@@ -24,7 +24,7 @@ class WatchCursor(msgspec.Struct, array_like=True, frozen=True, tag=2):
     is_ready_due: bool
     parts: list[WatchPart]
     reader: bytes = b""
-    """As in a `WatchRequest`. Only `backup follow` sets it. Cursors stored up to 0.4.0 have none."""
+    """The `reader` of its `WatchRequest`. Only `backup follow` sets it. Cursors stored up to 0.4.0 have none."""
 
 
 _decode_cursor = msgspec.msgpack.Decoder(WatchCursor).decode

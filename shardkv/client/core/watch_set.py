@@ -44,9 +44,9 @@ class WatchSet:
     def __init__(self, cursors: Iterable[WatchCursor]) -> None:
         self._members = list(map(_SetMember, cursors))
         self._unstarted = dict.fromkeys(self._members)
-        """Those that have never started."""
+        """The watches that have never started."""
         self._uncalled = dict.fromkeys(self._members)
-        """Those that may need a call. The others wait for answers."""
+        """The watches that may need a call. The others wait for answers."""
         self._called: dict[WatchGroup, _SetMember] = {}
         self._arrived: list[Event[bytes, bytes] | CursorExpired] = []
         self._is_opening = True

@@ -30,7 +30,7 @@ VERB_RIGHTS = {
     **dict.fromkeys(("pause_job", "resume_job", "cancel_job", "set_rate"), "admin"),
     **dict.fromkeys(("users", "add_user", "remove_user", "rotate_user", "grant", "revoke"), "admin"),
 }
-"""For META_ADMIN, by command."""
+"""The right that each command of META_ADMIN needs."""
 
 OPEN_RIGHTS = frozenset((*DATA_RIGHTS, "monitor"))
 """What every client may do in a cluster that does not require users."""
@@ -53,7 +53,7 @@ class Rights:
                 elif grant.right in DATA_RIGHTS:
                     self._prefixes[right, grant.keyspace] = (*self.prefixes(right, grant.keyspace), grant.prefix)
         self.whole_keyspaces = {keyspace for _, keyspace in self._prefixes if b"" in self.prefixes("write", keyspace)}
-        """Those in which its grants let it write, and so read, every key."""
+        """The keyspaces in which the user may write, and so read, every key."""
 
     def prefixes(self, right: str, keyspace: str) -> tuple[bytes, ...]:
         """Return the prefixes of the keys that it may read or write."""

@@ -15,7 +15,7 @@ from shardkv.wire.clients import ClientPart
 log = logging.getLogger(__name__)
 
 CLIENTS_PER_STEP = 200
-"""After this many, other work gets a turn."""
+"""The number of connections after which other work may run."""
 
 
 class ClientList:

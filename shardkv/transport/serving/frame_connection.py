@@ -83,7 +83,7 @@ VERSION_1_START = b"\x92"
 
 
 class _Version1Refused(VersionMismatch):
-    """It is sent in a frame of version 1, so that the peer can read it."""
+    """The refusal of a peer of version 1. It is sent in a frame of that version, so that the peer can read it."""
 
 
 class FrameConnection(ServerConnection):

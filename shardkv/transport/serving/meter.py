@@ -46,7 +46,7 @@ PROBE_INTERVAL_S = 0.125
 """Interval of the timer whose delay is the loop lag. At 0.1 s, the period of CPU quotas, it would miss their pauses."""
 LAG_WEIGHT = 1 / 8
 LAG_MAX_S = 0.2
-"""Of one probe in the average lag. A single long pause is no load."""
+"""The most that one probe adds to the average lag. A single long pause is no load."""
 PAUSE_MIN_S = 0.05
 """A longer lag is a pause."""
 PAUSE_LOGGED_S = 1.0

@@ -143,7 +143,7 @@ class ServerConnection(asyncio.Protocol, ABC):
 
     @property
     def socket(self) -> Any:
-        """Its socket, or None."""
+        """The socket of the connection. None: it is closed."""
         return None if self._transport is None else self._transport.get_extra_info("socket")
 
     @property

@@ -20,7 +20,7 @@ HANDSHAKES_S_PER_TICK = 0.001
 """Time after which further handshakes wait until the open connections had their turn."""
 HANDSHAKES_SHARE = 0.25
 HANDSHAKES_S_PER_TICK_MAX = 0.02
-"""If that turn was long, they get this share of its time, up to this limit. Otherwise a busy server would accept
+"""After a long tick, handshakes get this share of its time, up to this limit. Otherwise a busy server would accept
 only a few connections a second."""
 ACCEPTS_PER_TICK = 64
 

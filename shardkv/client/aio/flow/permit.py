@@ -37,9 +37,9 @@ class Permit(msgspec.Struct, eq=False):
     window: Window
     cost: int
     keys: Sequence[bytes] = ()
-    """Those that it adds to `Windows.sent_keys`."""
+    """The keys that this permit adds to `Windows.sent_keys`."""
     taken_in: LoopTick | None = None
-    """Its request is sent at the end of this tick."""
+    """The tick at whose end the request is sent."""
     is_brief: bool = False
     """Whether others need the window, so that its request must not wait there for a key or shard of its own."""
     is_returned: bool = False
@@ -99,7 +99,7 @@ class Permit(msgspec.Struct, eq=False):
 
 
 PERMIT: ContextVar[Permit | None] = ContextVar("shardkv_permit", default=None)
-"""That of the request which the running task sends."""
+"""The permit of the request that the running task sends."""
 
 
 def obstacle_in(error: ShardKVError | None) -> Obstacle | None:

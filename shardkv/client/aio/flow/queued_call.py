@@ -23,7 +23,7 @@ from shardkv.transactions.inner_writes import is_inside_attempt
 from shardkv.wire.frames import Message
 
 FIXED_PERMITS = 4
-"""For counts, and for the reservations of one key: more at a time would finish no sooner."""
+"""Permits for counts, and for the reservations of one key. More at a time would finish no sooner."""
 RETRY_AFTER_MS = 250
 
 
@@ -33,7 +33,7 @@ class QueuedCall:
     _windows: Windows
     _started: LoopTick
     _age: TaskAge
-    """All three from its first request on."""
+    """The age of the call's task. The first request sets all three attributes."""
     _is_new = True
     _queues: tuple[Window, ...] = ()
     """The queues in which it has waited."""
@@ -106,7 +106,7 @@ class QueuedCall:
         return self._windows.open(name, self._timeout_s, 0)
 
     def _permit_in(self, name: WindowName, window: Window, cost: int, keys: Sequence[bytes]) -> Permit:
-        """In the window of a key, only that key counts. Otherwise a burst would soon have a window for each key."""
+        """Create a permit. In the window of a key, only that key counts, or a burst would get a window for each key."""
         permit = Permit(self._windows, name, window, cost, (name.obstacle,) if type(name.obstacle) is bytes else keys)
         PERMIT.set(permit)
         self._age.keep()

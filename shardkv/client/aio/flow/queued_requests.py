@@ -24,7 +24,7 @@ from shardkv.wire.operations import work_of
 from shardkv.wire.spans import is_one_key
 
 HOLDER_PERMITS = 4096
-"""For the extensions and releases of locks. A busy loop delays their answers, but a small window loses the locks."""
+"""Permits for extending and releasing locks. A busy loop delays the answers, but a small window loses the locks."""
 
 
 class QueuedRequests(QueuedCall):

@@ -113,7 +113,10 @@ class QueuedTransaction(QueuedCall):
     # O18: busy keys
 
     async def _reserve(self, claim: ClaimRequest, timeout_s: float) -> Any:
-        """Only writers of a key take turns. The wait adds no age: one client's queue would starve those of others."""
+        """Send a reservation. Only the writers of a key wait in its queue.
+
+        The wait adds no age, or one client's queue would starve those of other clients.
+        """
         claim.conflict_key, self._refused_key = claim.conflict_key or self._refused_key, None  # no node has seen that
         key = self._retries.obstacle.get("key")
         if self._may_hold:

@@ -21,20 +21,20 @@ class ChildTasks(msgspec.Struct, eq=False, gc=False):
     waiting: int = 0
     """How many of their requests wait in a queue."""
     tick: LoopTick | None = None
-    """In which the last of them began."""
+    """The tick in which the last child started."""
     are_complete: bool = False
 
 
 class TaskAge(msgspec.Struct, eq=False, gc=False):
     began_at: float
     task: ref[asyncio.Task[object]] | None = None
-    """None before `keep`."""
+    """The task that has this age. None before `keep`."""
     siblings: ChildTasks | None = None
-    """Those that it belongs to, if it has inherited `began_at`."""
+    """The children of its parent, if this task has inherited `began_at`."""
     children: ChildTasks | None = None
 
     def keep(self) -> None:
-        """Store it for the later calls and the children of the running task. That takes three objects, so wait first."""
+        """Store the age for the running task's later calls and children. That takes three objects, so wait first."""
         if self.task is None and (task := asyncio.current_task()) is not None:
             self.task = ref(task)
             _AGE.set(self)

@@ -17,7 +17,7 @@ from shardkv.errors import ShardKVError
 DELAY_TARGET_S = 0.1
 """A window shrinks if an answer takes this much longer than twice its fastest one."""
 DELAY_SHARE_MAX = 0.25
-"""It shrinks even below its first size if an answer takes this share of a timeout."""
+"""A window shrinks even below its first size if an answer takes this share of a timeout."""
 SHEDDING_SHARE = 1 / 8
 """Once a wait has proved too long, a queue refuses new calls at this share of it. At N times its throughput, the last
 call that it admits waits N times as long as that."""

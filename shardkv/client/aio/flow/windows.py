@@ -32,7 +32,7 @@ ROW_BYTES = 128
 FREE_BYTES = 512 * 1024
 """Calls on one key need no window while this much of them is unanswered. Those of one tick share a frame."""
 NODES_NAMED = 3
-"""Larger sets of nodes are too many for a window each."""
+"""The largest set of nodes that gets a window of its own. Larger sets are too many."""
 IDLE_S = 1.0
 """A window that has been empty for this long is forgotten, since its size may no longer be right."""
 
@@ -46,7 +46,7 @@ class WindowName(NamedTuple):
     kind: object
     size_class: object
     caller_class: object
-    """Equal for callers with about the same timeout, of which all or none hold up a lease or a transaction."""
+    """The caller's approximate timeout, and whether it holds up a lease or a transaction."""
     nodes: frozenset[str] | str | None = None
     """The nodes that its requests need, or one that none of them needs. None: unknown."""
     obstacle: Obstacle | None = None

@@ -23,7 +23,7 @@ NEEDED_MAX_S = 2.0
 SLOW_REVIEWS = 3
 """Slow reviews before a peer is evicted. A few lost packets take less time."""
 PATIENT_REVIEWS = 6
-"""The same for a peer that cannot simply retry: a router, or a Redis or JSON client."""
+"""Slow reviews before the eviction of a peer that cannot simply retry: a router, or a Redis or JSON client."""
 
 
 class MemoryUser(Hashable, Protocol):
@@ -72,11 +72,11 @@ class ConnectionMemory:
         self._refused = refused
         self.reply_pool = budget.replies
         self.frames: dict[int, MemoryGrant] = {}
-        """By request: the grant of its frame."""
+        """The grant of each request's frame, by request id."""
         self.replies: dict[int, MemoryGrant] = {}
-        """By request: that of its reply, until it is sent."""
+        """The grant of each reply until it is sent, by request id."""
         self.arriving: MemoryGrant | None = None
-        """That of the data which the peer is sending."""
+        """The grant of the data that the peer is sending."""
         self.spilled_bytes = 0
         """Size of the open requests that a service keeps in files."""
         self._unread: MemoryGrant | None = None
@@ -195,7 +195,7 @@ class ConnectionMemory:
             del self.reply_pool.unread[self]
 
     def moved_bytes(self, grant: MemoryGrant) -> int | None:
-        """Both directions count, since many peers do not read while they send, nor send while they read."""
+        """Return the peer's progress in both directions, since many peers do not read and send at the same time."""
         if grant is not self._unread and grant is not self.arriving:
             return None
         arrived_bytes = self._connection.arrived_bytes

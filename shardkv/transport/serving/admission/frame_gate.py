@@ -29,11 +29,11 @@ from shardkv.wire.operations import work_of
 log = logging.getLogger(__name__)
 
 PAUSE_S = 0.25
-"""Well below the 0.7 s of silence after which a client tries another process."""
+"""How long a frame may stay in the socket. After 0.7 s of silence, a client tries another process."""
 PAUSED_MAX = 32
-"""Behind more waiting frames, one is skipped at once. Each paused connection holds one read of up to 256 KiB."""
+"""A frame behind more waiting ones than this is skipped at once. Each paused connection holds up to 256 KiB."""
 MARK_BYTES = 64
-"""Of a frame after its deadline: the write id and the first key. They are the same when it is sent again."""
+"""The bytes after a frame's deadline by which it is recognized when it is sent again: its write id and first key."""
 EXPECTED_S = 5.0
 """How long the place of an invited frame is remembered."""
 FREE_READ_BYTES = MIB
@@ -82,7 +82,7 @@ class FrameGate:
         """The last frame that got memory."""
         self._spilling: _WaitingFrame | None = None
         self.deadlines: dict[int, float | None] = {}
-        """Those of the frames that were read back, until they are decoded."""
+        """The deadlines of the frames that were read back, until they are decoded."""
 
     def __call__(self, head: bytes, length: int) -> bool | None:
         frame = self.paused or self._frame_at(head, length)

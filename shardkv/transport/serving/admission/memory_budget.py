@@ -30,10 +30,10 @@ INVITED_S = 0.5
 POLL_S = 0.01
 """Interval at which unread replies are measured while calls wait. No event reports that a peer has read them."""
 POLLS_PER_REVIEW = 50
-"""It counts polls instead of time, since a pause of this process is not the fault of a peer."""
+"""Polls between two reviews. They replace a clock, since a pause of this process is not the fault of a peer."""
 POLLS_PER_SPILL = 5
 SPILL_DIVISOR = 40
-"""The same pace as SLOW_DIVISOR. It is judged much sooner, since a spill does not harm a peer."""
+"""Data is spilled if less than this fraction of it has moved: the pace of SLOW_DIVISOR, but judged much sooner."""
 SLOW_DIVISOR = 4
 """A grant is slow if less than this fraction of it moved between two reviews: it would take over 2 s."""
 STEADY_BYTES = 16 * 1024
@@ -78,22 +78,22 @@ class MemoryGrant:
         self.pool = pool
         self.owner = owner
         self.kept_until: float | None = None
-        """If set, it outlasts the connection of its owner up to this time."""
+        """The time until which the grant outlasts its connection. None: it ends with the connection."""
         self.size = 0
         self.goes_first = False
         """Whether it goes before those that wait: it was invited, or has got memory already."""
         self.on_invited: list[Callable[[], None]] = []
-        """Not empty while it waits."""
+        """The callbacks for its invitation. Not empty while it waits."""
         self.timer: asyncio.TimerHandle | None = None
-        """Its owner may set this. It is cancelled when the wait ends."""
+        """A timer that the owner may set. It is cancelled when the wait ends."""
         self.is_aside = False
         self.moved_bytes: int | None = None
-        """As of the last review."""
+        """The progress of the peer at the last review."""
         self.slow_reviews = 0.0
         """By how many reviews its peer lags behind one that moves STEADY_BYTES."""
 
     def take(self, size: int) -> bool:
-        """Grow to at least `size`, if there is memory. Returns whether it has that size now."""
+        """Grow to at least `size`, if the pool allows it. Returns whether it has that size now."""
         if size > self.size:
             if not self.pool.can_grant(self):
                 return False
@@ -126,18 +126,18 @@ class MemoryPool:
         """Whether the process has the memory for all that its limits admit."""
         self.spill_space: SpillSpace | None = None
         self.waiting: dict[MemoryGrant, int] = {}
-        """Each with the size that it needs."""
+        """The waiting grants, each with the size that it needs."""
         self.unread: dict[GrantOwner, None] = {}
         """The owners whose grants shrink without an event."""
         self._holders: dict[MemoryGrant, None] = {}
         self._aside_bytes = 0
         self._fair_queue = FairQueue[MemoryGrant]()
         self._invited: dict[MemoryGrant, tuple[int, float]] = {}
-        """Each with its size, and the time until which that is kept."""
+        """The invited grants, each with its size and the time until which that is kept."""
         self._invited_bytes = 0
         self._polls = 0
         self._moved_bytes: dict[MemoryGrant, int | None] = {}
-        """As of the last `spill_slow`."""
+        """The progress of each grant's peer at the last `spill_slow`."""
         self._measured_at = -inf
         self._is_polling = self._is_inviting = False
 
@@ -150,7 +150,7 @@ class MemoryPool:
         return self.used_bytes - self._aside_bytes - own_bytes < self.limit
 
     def resize(self, grant: MemoryGrant, size: int) -> None:
-        """Set the size of a grant, whether or not there is memory: for memory that is in use already."""
+        """Set the size of a grant, even beyond the limit: for memory that is in use already."""
         if grant.is_aside:
             grant.is_aside = 0 < size <= grant.size
             self._aside_bytes += (size if grant.is_aside else 0) - grant.size
@@ -286,7 +286,7 @@ class MemoryPool:
 
 
 class MemoryBudget:
-    """That of one server. It is unlimited until `resize`."""
+    """The memory budget of one server. It is unlimited until `resize`."""
 
     def __init__(self) -> None:
         self.bytes_max = UNLIMITED_BYTES

@@ -59,15 +59,15 @@ class OpenRequestOf[C: AdmittedConnection](msgspec.Struct, eq=False):
     deadline: float | None
     """When every wait ends, as a `loop.time()`. Its sender waits `margin_s` longer."""
     size: int = 0
-    """In bytes."""
+    """The size of the request, in bytes."""
     has_small_reply: bool = False
     read_at: float = 0.0
-    """On the monotonic clock."""
+    """When the request was read, on the monotonic clock."""
     late_s: float = 0.0
     """How much longer than usual it took to get here."""
     margin_s: float = 0.0
     is_open: bool = True
-    """False once it is answered, its connection is lost, or it has become a watch."""
+    """Whether the request is open. False once it is answered, its connection is lost, or it has become a watch."""
     is_aside: bool = False
     """Whether it has left its slot to the next one."""
     is_waiting: bool = False
@@ -78,7 +78,7 @@ class OpenRequestOf[C: AdmittedConnection](msgspec.Struct, eq=False):
 
     @property
     def rows(self) -> int:
-        """Its approximate cost, expressed in rows."""
+        """The approximate cost of the request, expressed in rows."""
         request = self.request
         return (CALL_ROWS if isinstance(request, Call) else FRAME_ROWS + len(request.keys)) + self.size // ROW_BYTES
 

@@ -20,7 +20,7 @@ SHARE_BYTES_MAX = 8 * MIB
 """With this share for each direction, the kernel's own limits are lower, and no option is set."""
 UNSENT_BYTES_MIN = 4 * KIB
 ALL_UNSENT_BYTES_MAX = 512 * MIB
-"""For all clients together. More gains no speed, and takes from the TCP memory that the whole machine shares."""
+"""The limit for all clients together. More gains no speed, and takes TCP memory from the whole machine."""
 RECEIVED_BYTES_MIN = 128 * KIB
 """What Linux starts with. With less, it would drop data that it has already invited."""
 SHORT_FOR_S = 60.0

@@ -28,12 +28,12 @@ from shardkv.wire.operations import SHORT_ROWS, is_short, rank_of
 RANKED_FROM_SHARE = 0.25
 """Share of the recent requests that must have been refused."""
 HALF_LIFE_S = 1.0
-"""Of the recent requests."""
+"""The half-life of the counts of started and refused requests."""
 PASSING_MAX = 128
-"""Of the unanswered requests that have passed a queue. In a stage of rows, they also add at most half of its limit."""
+"""The most unanswered requests that have passed a queue. In a stage of rows, they also add at most half its limit."""
 PASSING_SHORT_MAX = 8
 PASSING_LONG_MAX = 2
-"""The same for one caller. A call of unknown length may waste a step."""
+"""The most short and long requests of one caller that have passed. A call of unknown length may waste a step."""
 HURRIED_BELOW_S = 0.75
 """A request with a shorter timeout is hurried."""
 LEAD_ROWS = 4 * SHORT_ROWS
@@ -82,7 +82,7 @@ class WaitQueue:
         self.is_ranked = False
         self._fair_queue = FairQueue[Caller]()
         self._hurried = OrderedDict[Caller, None]()
-        """These callers also keep their places in `_fair_queue`, and take whichever comes first."""
+        """The hurried callers. They also keep their places in `_fair_queue`, and take whichever comes first."""
         self._lead_rows = 0
         self._arrivals = count()
         self._started = self._refused = 0.0
@@ -90,7 +90,7 @@ class WaitQueue:
         self._passing: dict[Caller, dict[OpenRequestOf[Any], int]] = {}
         """The requests that have passed, with their rows."""
         self._passed = self._passed_rows = 0
-        """Their totals, as of `_counted_at` plus those since."""
+        """The number and rows of the requests that have passed: counted at `_counted_at`, plus the later ones."""
         self._counted_at = -inf
 
     def __len__(self) -> int:

@@ -25,13 +25,13 @@ from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
 
 TICK_S = 0.05
-"""A commit takes dozens of ticks, and a heartbeat must be answered within a few."""
+"""The target length of a tick. A commit takes dozens of ticks, and a heartbeat must be answered within a few."""
 STAGED_TICK_S = 0.2
-"""The same for the requests of a limited stage. That mostly keeps ticks short by itself, and small groups cost more."""
+"""The target length of a tick for a limited stage. Its limit mostly keeps ticks short, and small groups cost more."""
 IDLE_ROWS = 2048
 """The least allowance while there is CPU time to spare, so that a short burst starts at once."""
 ALLOWANCE_MIN = 32
-"""The least one under load, since ticks can also be long for other reasons."""
+"""The least allowance under load, since ticks can also be long for other reasons."""
 ALLOWANCE_MAX = 65_536
 CHECK_S = 0.1
 """Longest interval at which waiting requests are checked for their deadlines. The shortest is a tenth of it."""

@@ -1,4 +1,4 @@
-"""The rules of stages and waiting queues, without time. tests/simulation/scenarios/overload.py has them in a cluster."""
+"""The rules of stages and wait queues, without time. tests/simulation/scenarios/overload.py has them in a cluster."""
 
 from collections import Counter
 
