@@ -6,7 +6,7 @@
     transport                       sends calls to routers and nodes
     pages                           turns the pages of a partition into rows
     client_cache                    the clients of a process that runs tasks
-    fast_path                       a plain get or put without a `ClientCall`
+    fast_path                       a plain get without a `ClientCall`
     connection_pool, connection     connections that one thread uses at a time
     shared_connection, green_slots  what a thread, or a green thread, does if none is free
     dialer, sockets, tls_socket     open a connection

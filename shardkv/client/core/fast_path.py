@@ -1,8 +1,7 @@
-"""What a transport offers if it has a fast path for a plain get or put. Only the blocking one does."""
+"""What a transport offers if it has a fast path for a plain get. Only the blocking one does."""
 
 from typing import Any, Protocol
 
-from shardkv.base.units import Ttl
 from shardkv.limits import Limits
 
 ORDINARY: Any = sentinel("ORDINARY")
@@ -14,6 +13,3 @@ class FastPath(Protocol):
 
     def get(self, runner: Any, key: object, limits: Limits) -> Any:
         """Return the value, None, or ORDINARY."""
-
-    def put(self, runner: Any, key: object, value: object, ttl: Ttl | None, limits: Limits) -> Any:
-        """Return the new version, or ORDINARY."""

@@ -1,4 +1,4 @@
-"""The short way of a plain get or put gives what the usual way gives, and hands over to it at any point."""
+"""The fast path of a plain get gives what the usual way gives, and hands over to it at any point."""
 
 import random
 import socket
@@ -18,7 +18,7 @@ from tests.worlds.waiting import until
 
 @pytest.fixture
 def db(shared_cluster, monkeypatch):
-    """A client whose next call on the key "k" takes the short way. `usual` lists the calls that do not."""
+    """A client whose next get of the key "k" takes the fast path. `usual` lists the calls that do not."""
     with shared_cluster.client(keyspace=shared_cluster.new_keyspace(), timeout=60) as client:
         client.usual, run_one = [], client._run_one
         monkeypatch.setattr(
@@ -27,33 +27,28 @@ def db(shared_cluster, monkeypatch):
 
         def is_short():
             client.usual.clear()
-            client.put("k", "first")
-            return not client.usual
+            return client.get("k") == b"first" and not client.usual
 
+        client.put("k", "first")
         until(is_short)
         yield client
 
 
-def fail_once(monkeypatch, outcome, *, is_sent):
+def fail_once(monkeypatch, outcome):
     request = BlockingConnection.request_small
 
     def failing(connection, frame, deadline):
         monkeypatch.setattr(BlockingConnection, "request_small", request)
-        if is_sent:
-            request(connection, frame, deadline)
         return outcome()
 
     monkeypatch.setattr(BlockingConnection, "request_small", failing)
 
 
-def test_plain_calls_take_it_and_all_others_the_usual_way(db):
-    version = db.put(b"k", b"second", ttl=500)
-    assert (db.get("k"), db.usual) == (b"second", [])
-    assert db.get("k", with_version=True) == (b"second", version)
-    assert 400 < db.ttl("k") <= 500
-    for error, call in [(InvalidKey, lambda: db.get("")), (InvalidArgument, lambda: db.put("k", None))]:
-        with pytest.raises(error):
-            call()
+def test_plain_gets_take_it_and_all_others_the_usual_way(db):
+    assert (db.get(b"k"), db.usual) == (b"first", [])
+    assert db.get("k", with_version=True)[0] == b"first" and db.usual
+    with pytest.raises(InvalidKey):
+        db.get("")
     db.close()
     with pytest.raises(ClientClosed):
         db.get("k")
@@ -62,42 +57,18 @@ def test_plain_calls_take_it_and_all_others_the_usual_way(db):
 def test_any_valid_text_takes_it(db):
     def is_short():
         db.usual.clear()
-        db.put("clé", "café")
         return (db.get("clé"), db.usual) == ("café".encode(), [])
 
+    db.put("clé", "café")
     until(is_short, timeout_s=10)  # the key may be on another node
     for call in (lambda: db.get("\ud800"), lambda: db.put("\ud800", ""), lambda: db.put("k", "\ud800")):
         with pytest.raises(InvalidArgument, match="not valid text"):
             call()
 
 
-def test_a_put_whose_answer_is_lost_is_applied_once(db, monkeypatch):
-    applied = []
-
-    def lose():
-        applied.append(db.get("k", with_version=True))
-        return ConnectionLost("Lost.", sent=True)
-
-    fail_once(monkeypatch, lose, is_sent=True)
-    assert [(b"second", db.put("k", "second"))] == applied
-
-
 def test_a_call_that_its_node_refuses_goes_through_a_router(db, monkeypatch):
-    for call, result in [(lambda: db.put("k", "second") > 0, True), (lambda: db.get("k"), b"second")]:
-        fail_once(monkeypatch, lambda: refused(0, 0, StaleEpoch("Moved.")), is_sent=False)
-        assert call() == result
-
-
-def test_the_next_put_supersedes_one_that_was_interrupted(db, monkeypatch):
-    def interrupt():
-        raise KeyboardInterrupt
-
-    fail_once(monkeypatch, interrupt, is_sent=False)
-    with pytest.raises(KeyboardInterrupt):
-        db.put("k", "may still arrive")
-    session = db._sessions._unknown[b"k"]
-    db.put("k", "second")
-    assert db.usual[-1].rows.sessions == session.id
+    fail_once(monkeypatch, lambda: refused(0, 0, StaleEpoch("Moved.")))
+    assert db.get("k") == b"first"
 
 
 def converse(seed, method):

@@ -6,7 +6,7 @@ from shardkv_router.protocols.redis import convoys, crowds
 
 
 def _take_no_fast_path():
-    fast_path.get = fast_path.put = lambda *_: fast_path.ORDINARY
+    fast_path.get = lambda *_: fast_path.ORDINARY
 
 
 TURN_OFF = {
