@@ -15,7 +15,7 @@ import msgspec
 
 from shardkv.control.recovery import rebuilding
 from shardkv.errors import ShardKVError, StorageError, StoreMismatch
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.history import OUTDATED_HINT, disputed_shards, lost_change, stays_outdated
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology

@@ -12,8 +12,8 @@ from itertools import batched
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
-from shardkv.metadata.monitoring import ask_servers, slow_requests
 from shardkv.metrics import SlowRequest, SlowRequests
+from shardkv.servers.metadata.monitoring import ask_servers, slow_requests
 from shardkv.topology.view import Topology
 from shardkv.transport.security.access import Rights
 from shardkv.transport.serving.client_list import CLIENTS_PER_STEP

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from shardkv.errors import Draining, ShardKVError
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import CLUSTER_KEY, RouterDocument
 from shardkv.transport.address import is_socket
 from shardkv.transport.channel import Channel

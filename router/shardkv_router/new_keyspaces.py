@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from shardkv.errors import ShardKVError
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import KEYSPACES
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks

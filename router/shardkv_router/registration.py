@@ -6,7 +6,7 @@ import msgspec
 
 from shardkv import __version__
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, UnavailableError
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import MACHINE_VARIABLE, ROUTERS, RouterDocument, encode_document
 from shardkv.transport.loop import Backoff
 from shardkv.wire.messages import MetaCompare, MetaPut

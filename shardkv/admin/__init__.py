@@ -11,7 +11,7 @@ Invariant: each change has a token, and the cluster applies it at most once, so 
 
 A new command needs:
 
-  1. its function in `shardkv.control.commands`, or for a query, a handler in shardkv/metadata/admin_handlers.py;
+  1. its function in `shardkv.control.commands`, or for a query, a handler in servers/metadata/admin_handlers.py;
   2. its right in shardkv/transport/security/access.py, and a line in tests/security/test_every_right.py;
   3. a method here. Its docstring becomes docs/admin.md, by `python -m tests.make_reference`;
   4. an operation in tests/simulation/workloads/operations.py, or for a query, its name in `CHANGE_NOTHING` of

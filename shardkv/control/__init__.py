@@ -1,7 +1,7 @@
 """Decisions about shards and nodes: the rules of shard changes, the steps of a node, jobs and plans. No I/O.
 
 Everything here is a function from the state of the cluster to a transaction on the metadata store, or to a list of
-steps. `shardkv.metadata` and the nodes carry them out. SHARD_CHANGES.md is the specification; read it first.
+steps. `shardkv.servers.metadata` and the nodes carry them out. SHARD_CHANGES.md is the specification; read it first.
 
     shards      the rules for one shard: replicas, moves, splits, merges, and what a node does with its tablets
     planning    where copies go

@@ -47,13 +47,13 @@ from shardkv.launcher.plan import META, WEB
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.sockets import socket_of
 from shardkv.launcher.state import ClusterPaths
-from shardkv.metadata import sqlite_store
-from shardkv.metadata.store import LOCK_FILE
+from shardkv.servers.metadata import sqlite_store
+from shardkv.servers.metadata.store import LOCK_FILE
 from shardkv.topology.documents import CLUSTER_KEY, METAS, ClusterDocument
 from shardkv.transport.address import SOCKET, is_loopback
 from shardkv.transport.loop import PAUSE_MAX_S
 from shardkv.transport.old_access import OWNER_FILE
-lazy from shardkv.metadata.etcd import EtcdStore  # it needs an extra, which the checks ask for
+lazy from shardkv.servers.metadata.etcd import EtcdStore  # it needs an extra, which the checks ask for
 
 REPLICAS_MIN = 3
 COMPARISONS_MAX = 5

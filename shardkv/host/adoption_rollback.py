@@ -20,8 +20,8 @@ from shardkv.launcher import handover
 from shardkv.launcher.plan import META
 from shardkv.launcher.running_cluster import stop_processes
 from shardkv.launcher.state import ClusterPaths, is_adopted
-from shardkv.metadata import sqlite_store
-from shardkv.metadata.store import StoreSpec, open_store
+from shardkv.servers.metadata import sqlite_store
+from shardkv.servers.metadata.store import StoreSpec, open_store
 from shardkv.topology.documents import ROUTERS
 from shardkv.transport.old_access import OWNER_FILE
 from shardkv.wire.messages import MetaPut

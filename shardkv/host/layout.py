@@ -34,7 +34,7 @@ ADMIN_FILE = f"{ETC}/admin.env"
 DATA = "/var/lib/shardkv"
 ETCD_DATA = f"{DATA}/etcd"
 PEERS_FILE = f"{DATA}/peers"
-"""See metadata/peers_file.py."""
+"""See servers/metadata/peers_file.py."""
 HOST_FORMAT = 2
 """Format 1 lacks the fields after `zone`."""
 

@@ -20,7 +20,7 @@ import msgspec
 
 from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.host.layout import ETCD_PEER_PORT, ETCD_PORT, PEERS_FILE, HostRecord, parse_host, url_of
-from shardkv.metadata.peers_file import read_peers
+from shardkv.servers.metadata.peers_file import read_peers
 from shardkv.transport.address import parse_address
 
 TIMEOUT_S = 5.0

@@ -23,7 +23,7 @@ from shardkv.host.join_file import JoinFile, read_join_file
 from shardkv.host.layout import ETC, META_PORT, HostRecord, with_port
 from shardkv.host.machine import Machine, record_text
 from shardkv.host.members import founder_addresses
-from shardkv.metadata.access_states import CERTIFICATES_CACHE_S
+from shardkv.servers.metadata.access_states import CERTIFICATES_CACHE_S
 from shardkv.transport.security.certificates import renewed
 from shardkv.wire.hello import TlsError
 

@@ -79,7 +79,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MetadataSection(msgspec.Struct, frozen=True, kw_only=True):
-    """The metadata store. `shardkv.metadata.store` describes the values of `store`."""
+    """The metadata store. `shardkv.servers.metadata.store` describes the values of `store`."""
 
     store: Annotated[str, msgspec.Meta(min_length=1)] = "embedded"
     lease_ms: Annotated[int, msgspec.Meta(ge=2_000, le=600_000)] = 5_000

@@ -13,8 +13,8 @@ import pytest
 from shardkv import Client, WriteBatch
 from shardkv.errors import BatchTooLarge, KeyTooLarge, ValueTooLarge
 from shardkv.limits import Limits
-from shardkv.metadata.service import open_cluster
-from shardkv.metadata.store import StoreSpec, open_store
+from shardkv.servers.metadata.service import open_cluster
+from shardkv.servers.metadata.store import StoreSpec, open_store
 from shardkv.topology.documents import ClusterDocument
 from tests.cluster.refusals import refusal
 from tests.cluster.strangers import unharmed

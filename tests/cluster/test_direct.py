@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from shardkv import Admin, RouterUnavailable, ShardKVError, WriteBatch
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import SHARDS, ShardDocument, decode_document, encode_document
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaPut

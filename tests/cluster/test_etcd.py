@@ -14,12 +14,12 @@ import pytest
 
 from shardkv import Admin, Client
 from shardkv.errors import ShardKVError
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import RouterDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
-from tests.shardkv.metadata.world import Follower
+from tests.shardkv.servers.metadata.world import Follower
 from tests.worlds.cluster import shardkv
 from tests.worlds.etcd_cluster import LEASE_MS, EtcdCluster, etcd_cluster
 from tests.worlds.waiting import until

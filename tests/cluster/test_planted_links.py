@@ -12,7 +12,7 @@ import pytest
 
 from shardkv.base.data_directory import DirectoryLock
 from shardkv.errors import StorageError
-from shardkv.metadata.sqlite_store import SqliteStore
+from shardkv.servers.metadata.sqlite_store import SqliteStore
 from shardkv_node.engine import Engine
 from tests.cases import long_only
 from tests.worlds.cluster import cluster_world

@@ -12,8 +12,8 @@ from shardkv.cli.main import main
 from shardkv.host import adoption
 from shardkv.host.layout import read_host
 from shardkv.host.machine import Machine
-from shardkv.metadata import sqlite_store
-from shardkv.metadata.etcd import EtcdStore
+from shardkv.servers.metadata import sqlite_store
+from shardkv.servers.metadata.etcd import EtcdStore
 
 KILLS = Path("/root/kills")
 

@@ -184,7 +184,9 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         )
 
         # The adopted router can read the addresses that a node has learned, but not the node's data.
-        learn = f"from shardkv.metadata.peers_file import write_peers; write_peers('{PEERS_FILE}', ['{b}:7401'])"
+        learn = (
+            f"from shardkv.servers.metadata.peers_file import write_peers; write_peers('{PEERS_FILE}', ['{b}:7401'])"
+        )
         developer.run(world, f'python -c "{learn}"', user="shardkv")
         assert b in world.run("box-1", f"{AS_ROUTER} cat {PEERS_FILE}").stdout
         assert "denied" in world.run("box-1", f"{AS_ROUTER} ls /var/lib/shardkv/node-1-1", code=2).stdout

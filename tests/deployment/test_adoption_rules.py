@@ -16,7 +16,7 @@ from shardkv.control.status.old_access_uses import OldAccessReport, combined, us
 from shardkv.errors import InvalidArgument, LaunchError, MetadataUnavailable, UnsupportedFormat
 from shardkv.host import adoption, files, maintenance
 from shardkv.host.layout import HostRecord
-from shardkv.metadata import sqlite_store
+from shardkv.servers.metadata import sqlite_store
 from shardkv.servers.web.login import WebLogin
 from shardkv.topology.documents import USERS, encode_document
 from shardkv.topology.users import Grant, UserDocument

@@ -15,9 +15,9 @@ from shardkv.host import disks, files, layout
 from shardkv.host.capacity import Capacity, next_machine_node, unused_capacity, with_capacity, without_nodes
 from shardkv.host.join_file import read_join_file
 from shardkv.host.layout import HostRecord
-from shardkv.metadata.founding import FOUNDING, Founding
-from shardkv.metadata.service import open_cluster
-from shardkv.metadata.sqlite_store import SqliteStore
+from shardkv.servers.metadata.founding import FOUNDING, Founding
+from shardkv.servers.metadata.service import open_cluster
+from shardkv.servers.metadata.sqlite_store import SqliteStore
 from shardkv.topology.documents import ClusterDocument
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -36,7 +36,7 @@ from shardkv.host.path_conflicts import forgotten_adoption, path_conflict_findin
 from shardkv.host.request import starting_point
 from shardkv.launcher import handover
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, is_adopted, write_state
-from shardkv.metadata import sqlite_store
+from shardkv.servers.metadata import sqlite_store
 from shardkv.transport.port_states import port_states
 from shardkv.transport.security.certificates import create_authority, issue
 from shardkv.transport.serving.server import Server

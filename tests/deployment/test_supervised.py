@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from shardkv.base.data_directory import make_secret, read_secret
 from shardkv.errors import AuthError
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.metadata.service import open_cluster
-from shardkv.metadata.store import StoreSpec, open_store
+from shardkv.servers.metadata.service import open_cluster
+from shardkv.servers.metadata.store import StoreSpec, open_store
 from shardkv.topology.documents import NODES, ClusterDocument, NodeDocument, Replica, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.transport.serving import systemd

@@ -11,7 +11,7 @@ from functools import partial
 
 from shardkv import Admin
 from shardkv.cli.main import main
-from shardkv.metadata.control_loop import LeaderElection, Term
+from shardkv.servers.metadata.control_loop import LeaderElection, Term
 from shardkv.wire.messages import MetaCompare
 from tests.model.faults import FAULTS, Fault, change_any
 from tests.model.run import TIMEOUT_S, Setup

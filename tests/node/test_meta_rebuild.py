@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from shardkv.cli.main import main
 from shardkv.control.shards.node_steps import Create, Drop, Fence, Serve, required_steps
 from shardkv.errors import InvalidArgument, StoreLocked
-from shardkv.metadata.sqlite_store import SqliteStore
+from shardkv.servers.metadata.sqlite_store import SqliteStore
 from shardkv.topology.documents import (
     CLUSTER_KEY,
     Change,

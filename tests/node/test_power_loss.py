@@ -13,7 +13,7 @@ from shardkv.base.data_directory import DirectoryLock
 from shardkv.cli.data.export import open_output
 from shardkv.control.shards.node_steps import Fence
 from shardkv.launcher.state import ClusterFile, ClusterPaths, read_state, write_state
-from shardkv.metadata.sqlite_store import SqliteStore
+from shardkv.servers.metadata.sqlite_store import SqliteStore
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.store import Store

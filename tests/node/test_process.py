@@ -18,7 +18,7 @@ from shardkv.errors import (
     UnavailableError,
     WrongShard,
 )
-from shardkv.metadata.registration import register_node
+from shardkv.servers.metadata.registration import register_node
 from shardkv.topology.documents import NodeDocument, ShardDocument, decode_document
 from shardkv.wire.frames import (
     WANT_EXISTED,
@@ -29,7 +29,7 @@ from shardkv.wire.frames import (
 from shardkv.wire.messages import Kind, Op, Page, ReportRequest, ScanRequest
 from shardkv_node.process import NodeProcess
 from tests.node.world import Answered, call, error_of, node_world, put, read, sent
-from tests.shardkv.metadata.world import meta_client
+from tests.shardkv.servers.metadata.world import meta_client
 
 
 async def test_only_what_is_owned_at_exactly_its_epoch_is_served(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Kind, MetaPut, Op, raw
 from shardkv_node.engine.options import Options
 from shardkv_node.process import NodeProcess, NodeSettings
-from tests.shardkv.metadata.world import MetaWorld, meta_client, meta_world
+from tests.shardkv.servers.metadata.world import MetaWorld, meta_client, meta_world
 
 Answered = Values | Written | RawAnswer | Refused
 

@@ -24,12 +24,13 @@ print(json.dumps([
     for name, default in zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__)) if default is None
 ]))
 """
+MOVED = {"shardkv.metadata.service": "shardkv.servers.metadata.service"}
 
 
 def todays_structs():
     """By name, which is unique, since their modules may have moved."""
     for module in re.findall(r"\bshardkv\w*\.[\w.]+", OPTIONAL_FIELDS):
-        import_module(module)
+        import_module(MOVED.get(module, module))
     kinds = [msgspec.Struct]
     for kind in kinds:
         kinds += kind.__subclasses__()

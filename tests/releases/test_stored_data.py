@@ -12,7 +12,7 @@ import pytest
 from shardkv import Admin, EntriesTrimmed, KeyspaceFull, Periodic, ReadOnly, UnsupportedFormat, __version__
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.launcher.state import ClusterFile, read_state
-from shardkv.metadata.sqlite_store import SqliteStore
+from shardkv.servers.metadata.sqlite_store import SqliteStore
 from shardkv_node.engine import Engine
 from tests.releases import make_golden
 from tests.releases.make_golden import CENTURY_S, MAX_BYTES, read, watched

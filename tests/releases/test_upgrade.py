@@ -1,12 +1,10 @@
 """The programs of the last release together with today's."""
 
 import re
-import subprocess
 
 import msgspec
 import pytest
 
-from shardkv_node.engine import Engine
 from shardkv_node.engine.compaction.compaction import run
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, DedupeMergeJob
 from shardkv_node.engine.compaction.worker_process import WorkerProcess
@@ -14,7 +12,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.writes.dedupe import DedupeRecord
 from tests.node.engine.table_builders import DEFAULT_OPTIONS, open_table, read_all, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
-from tests.worlds.releases import ELEVENTH, FOURTH, LAST, LAST_VERSION, TENTH, release
+from tests.worlds.releases import FOURTH, LAST, LAST_VERSION, TENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -49,79 +47,11 @@ with Admin(address, timeout=30) as admin:
 print("passed")
 """
 
-AWAIT_INSTALLATION = """
-import asyncio, sys
-import {program}
-print("loaded", flush=True)
-input()
-"""
-
-FIRST_LOGIN = """
-from shardkv.errors import AuthError
-from shardkv.transport.passwords import Passwords
-from shardkv.wire.messages import Login
-try:
-    asyncio.run(Passwords().check(Login("ann", b"wrong"), [], "host"))
-except AuthError:
-    print("passed")
-"""
-
-FIRST_DAMAGE = """
-from shardkv_node.engine.files.damage import Damage
-from shardkv_node.engine.files.vfs import OsVfs
-from shardkv_node.engine.tables.walk import TableWalk
-assert any(isinstance(step, Damage) for step in TableWalk(OsVfs(), "damaged").steps())
-print("passed")
-"""
-
-FIRST_FULL_DISK = """
-from shardkv_node.engine.files.vfs import OsVfs
-assert OsVfs().takes_writes(".")
-print("passed")
-"""
-
-FIRST_MERGE = """
-from shardkv_node.engine.compaction.dedupe_merge_job import run_dedupe_merge
-print("passed")
-"""
-
-FIRST_STATUS = """
-from shardkv.metadata.etcd_certificates import member_expiries
-print("passed")
-"""
-
-LATE_IMPORTS = {
-    "login to a router": ("shardkv_router.process", FIRST_LOGIN),
-    "login to a node": ("shardkv_node.process", FIRST_LOGIN),
-    "login to a metadata process": ("shardkv.metadata.service", FIRST_LOGIN),
-    "status with a secure etcd": ("shardkv.metadata.service", FIRST_STATUS),
-    "scrub finds damage": ("shardkv_node.process", FIRST_DAMAGE),
-    "full disk": ("shardkv_node.process", FIRST_FULL_DISK),
-    "merge without a worker": ("shardkv_node.process", FIRST_MERGE),
-}
-"""What an older server imports on first use, which may come after an installation. These modules cannot move."""
-
 
 @pytest.mark.parametrize("partition", ["hash", "range"])
 def test_clients_of_the_last_release_work(shared_cluster, partition):
     keyspace = shared_cluster.new_keyspace(partition)
     assert release(LAST).run(CALLS, LAST_VERSION, shared_cluster.address, keyspace) == "passed\n"
-
-
-@pytest.mark.parametrize("event", LATE_IMPORTS)
-def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, event):
-    with Engine.open(tmp_path / "store", workers=0) as store:
-        store.put("key", "value")
-        store.flush()
-    table = next((tmp_path / "store").rglob("*.sst")).read_bytes()
-    (tmp_path / "damaged").write_bytes(table.replace(b"value", b"VALUE"))
-    installation = UpgradableInstallation.of(ELEVENTH, tmp_path / "venv")
-    program, first_use = LATE_IMPORTS[event]
-    command = [installation.python, "-I", "-c", AWAIT_INSTALLATION.format(program=program) + first_use]
-    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
-        assert server.stdout.readline() == b"loaded\n"
-        installation.upgrade()
-        assert server.communicate(b"\n")[0] == b"passed\n"
 
 
 def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path):

@@ -20,8 +20,8 @@ from shardkv.base.data_directory import read_secret
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.launcher.secure import check_last_config, with_last_security
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
-from shardkv.metadata.store import open_store, parse_store
 from shardkv.servers.config import MetadataSection, load_config
+from shardkv.servers.metadata.store import open_store, parse_store
 from shardkv.servers.web.process import WebProcess
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.base.data_directory import read_secret
 from shardkv.errors import DeadlineExceeded
-from shardkv.metadata import access_states, monitoring
+from shardkv.servers.metadata import access_states, monitoring
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import AccessState, raw
 

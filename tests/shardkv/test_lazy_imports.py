@@ -20,7 +20,7 @@ LAYERS = ("locks.lock", "logs.entries", "queues.format", "tables.table", "topics
 SERVERS = {
     "node": "shardkv_node.__main__, shardkv_node.process",
     "router": "shardkv_router.__main__, shardkv_router.process",
-    "metadata process": "shardkv.metadata.service",
+    "metadata process": "shardkv.servers.metadata.service",
     "launcher": "shardkv.launcher.up, shardkv.launcher.readiness",
     "storage worker": "shardkv_node.engine.compaction.worker",
 }
@@ -29,7 +29,7 @@ NEVER_LATE = {
     "shardkv_node.__main__": {"shardkv.host.layout"},
     "shardkv_router.__main__": {"shardkv.host.layout", "shardkv.base.memory"},
     "shardkv.servers.server_command": {"shardkv.servers.logs"},
-    "shardkv.metadata.store": {"shardkv.metadata.etcd", "shardkv.metadata.sqlite_store"},
+    "shardkv.servers.metadata.store": {"shardkv.servers.metadata.etcd", "shardkv.servers.metadata.sqlite_store"},
     "shardkv.launcher.secure": {"shardkv.transport.security.certificates"},
     "shardkv.client.blocking.sockets": {"shardkv.client.blocking.tls_socket"},
     # Only a node calls it, and has loaded it.

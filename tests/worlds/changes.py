@@ -17,7 +17,7 @@ import msgspec
 from shardkv.control.shards import shard_changes
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import JobDocument, ShardDocument, TopologyBound
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel

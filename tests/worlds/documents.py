@@ -15,7 +15,7 @@ DOCUMENTS = [
     ROOT / "tests/bench/RESULTS.md",
     ROOT / "shardkv/control/SHARD_CHANGES.md",
     ROOT / "shardkv/control/planning/PLACEMENT.md",
-    ROOT / "shardkv/metadata/ETCD.md",
+    ROOT / "shardkv/servers/metadata/ETCD.md",
     ROOT / "shardkv/standby/STANDBY.md",
     ROOT / "node/shardkv_node/DATA_DIRECTORY.md",
     ROOT / "shardkv/tables/TABLES.md",

@@ -47,7 +47,7 @@ PRELOADED = (
     "shardkv.queues.blocking.queue",
     "shardkv.client.blocking.table_client",
     "shardkv.servers.logs",
-    "shardkv.metadata.service",
+    "shardkv.servers.metadata.service",
     "shardkv.servers.server_command",
     "shardkv_node.process",
     "shardkv_node.offline.store_command",

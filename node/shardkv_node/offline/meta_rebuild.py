@@ -34,9 +34,9 @@ from shardkv.control.shards.node_steps import Fence, parse_label
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.control.state.repartitions import held_in_doubt
 from shardkv.errors import Corruption, InvalidArgument, MetadataUnavailable, StorageError
-from shardkv.metadata.sqlite_store import SqliteStore, read_closed
-from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.servers.config import MetadataSection
+from shardkv.servers.metadata.sqlite_store import SqliteStore, read_closed
+from shardkv.servers.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.topology.documents import (
     NODES,
     SHARDS,
@@ -65,7 +65,7 @@ from shardkv_node.state_files import (
     encode_topology,
     read_topology,
 )
-lazy from shardkv.metadata.etcd import EtcdStore
+lazy from shardkv.servers.metadata.etcd import EtcdStore
 
 META = "meta"
 ELECTION_TIMEOUT_S = 120.0

@@ -14,7 +14,7 @@ from shardkv.errors import (
     StorageError,
     UnavailableError,
 )
-from shardkv.metadata.client import MetaClient
+from shardkv.servers.metadata.client import MetaClient
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff

@@ -16,10 +16,10 @@ lazy from shardkv.base.data_directory import PRIVATE_UMASK
 lazy from shardkv.base.names import check_name
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_selection
 lazy from shardkv.host.layout import belongs_to_host
-lazy from shardkv.metadata.founding import Founding
-lazy from shardkv.metadata.service import MetaSettings, run_meta
-lazy from shardkv.metadata.store import parse_store
 lazy from shardkv.servers.config import Config, load_config
+lazy from shardkv.servers.metadata.founding import Founding
+lazy from shardkv.servers.metadata.service import MetaSettings, run_meta
+lazy from shardkv.servers.metadata.store import parse_store
 lazy from shardkv.servers.startup import share_open_files
 lazy from shardkv.topology.documents import ClusterDocument
 lazy from shardkv.transport.loop import Main
@@ -98,7 +98,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
 @click.option("--port", default=7401, type=click.IntRange(0, 65535), help="Port; 0 picks a free one.")
 @click.option("--nodes", type=int, help="Number of nodes to wait for before shards are placed.  [default: 3]")
 @click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: 1]")
-@click.option("--founders", type=int, hidden=True)  # `host up` passes these three; see metadata/founding.py
+@click.option("--founders", type=int, hidden=True)  # `host up` passes these three; see servers/metadata/founding.py
 @click.option("--own-nodes", default=1, hidden=True)
 @click.option("--existing", is_flag=True, hidden=True)
 @shape_options

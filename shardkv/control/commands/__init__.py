@@ -9,7 +9,7 @@
     roles                    who may write: programs, the applier of a standby, or no client
     restore, losses          the transactions of a restore; the record of accepted losses
 
-Invariant: a command only returns its transaction. shardkv/metadata/admin_handlers.py applies it, at most once however
+Invariant: a command only returns its transaction. servers/metadata/admin_handlers.py applies it, at most once however
 often the request is retried.
 
 To add a command, write its function and put it into the table. `shardkv.admin` lists the remaining steps.

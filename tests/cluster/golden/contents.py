@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, read_state
-from shardkv.metadata.sqlite_store import FILE_NAME
+from shardkv.servers.metadata.sqlite_store import FILE_NAME
 from shardkv.topology.documents import decode_document
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import Options

@@ -25,7 +25,7 @@ from shardkv_node.replication.tablet_source import SnapshotBegin, SnapshotDump, 
 from shardkv_node.runtime.pacing import ChangeProgress, Pacing
 from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
 from tests.node.world import error_of, node_world, put, read
-from tests.shardkv.metadata.world import meta_client
+from tests.shardkv.servers.metadata.world import meta_client
 from tests.worlds.ports import kept_port
 from tests.worlds.proxy import fault_proxy
 from tests.worlds.waiting import async_until

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from shardkv import Admin, AuthError, Client, InvalidArgument
-from shardkv.metadata import removals
+from shardkv.servers.metadata import removals
 from shardkv.wire.messages import MetaTxn
 from tests.shardkv.cli.command_tree import commands
 from tests.worlds.cluster import cluster_world, shardkv

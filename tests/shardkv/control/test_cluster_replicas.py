@@ -12,7 +12,7 @@ from shardkv.control.jobs.replica_count import submit_replicas
 from shardkv.control.state import job_documents, keyspaces
 from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import InvalidArgument, StoreMismatch
-from shardkv.metadata.service import _check_shape
+from shardkv.servers.metadata.service import _check_shape
 from shardkv.servers.web.collector import ClusterSample
 from shardkv.servers.web.overview import overview
 from shardkv.topology.documents import JobDocument

@@ -6,7 +6,7 @@ import pytest
 from shardkv.control.controller import Controller
 from shardkv.control.jobs import job_steps
 from shardkv.control.state import job_documents, keyspaces
-from shardkv.metadata.admin_handlers import EXPIRED_DELETES_MAX
+from shardkv.servers.metadata.admin_handlers import EXPIRED_DELETES_MAX
 from shardkv.topology.documents import FEATURES, NodeDocument
 from tests.shardkv.control.world import Book, commit
 

@@ -119,14 +119,17 @@ def test_a_cluster_keeps_within_the_least_open_files_it_starts_with(tmp_path: Pa
             "asyncio encodings.idna hashlib logging pickle shardkv.cli.admin.cluster_nodes "
             "shardkv.client.core.calls shutil",
         ),
-        ("shardkv.cli.admin.meta, shardkv.metadata.service", "aiohttp hashlib shardkv.client.core.calls tomllib"),
+        (
+            "shardkv.cli.admin.meta, shardkv.servers.metadata.service",
+            "aiohttp hashlib shardkv.client.core.calls tomllib",
+        ),
         (
             "shardkv_node.__main__, shardkv_node.process",
-            "hashlib shardkv.control.planning.planner shardkv.metadata.store tomllib",
+            "hashlib shardkv.control.planning.planner shardkv.servers.metadata.store tomllib",
         ),
         (
             "shardkv_router.__main__, shardkv_router.process",
-            "hashlib shardkv.control.shards.node_steps shardkv.metadata.store tomllib",
+            "hashlib shardkv.control.shards.node_steps shardkv.servers.metadata.store tomllib",
         ),
     ],
     ids=["launcher", "meta", "node", "router"],

@@ -4,7 +4,7 @@ from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.blocking.dialer import _Search
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.jobs import healing
-from shardkv.metadata.admin_handlers import AdminHandlers
+from shardkv.servers.metadata.admin_handlers import AdminHandlers
 from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv_node.engine.catalog import Catalog
 from shardkv_node.engine.write_admission import WriteAdmission

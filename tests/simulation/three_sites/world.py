@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 from shardkv import Client, ShardKVError, TryAgain
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Directory
-from shardkv.metadata import service
+from shardkv.servers.metadata import service
 from tests.simulation.sites import SimulatedSite, start_program
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import SPARE

@@ -10,7 +10,7 @@ from shardkv.control.planning import draft
 from shardkv.control.planning.size_moves import CRUMB_PART, EMPTY_BYTES
 from shardkv.control.state import busy_shards
 from shardkv.control.state.balance_holds import is_balancing, pinned_nodes, pinned_shards
-from shardkv.metadata import control_loop
+from shardkv.servers.metadata import control_loop
 from shardkv_node.shard_changes import shard_reporter
 from tests.simulation.workloads.operations import attempt
 from tests.simulation.world import scheduler

@@ -4,7 +4,7 @@ from collections import Counter
 
 from shardkv.control.state.balance_holds import pinned_shards, shards_of
 from shardkv.control.state.gathering import is_gathered
-from shardkv.metadata import control_loop
+from shardkv.servers.metadata import control_loop
 from shardkv_node.shard_changes import shard_reporter
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import note, rng

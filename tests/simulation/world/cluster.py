@@ -14,8 +14,8 @@ from shardkv.base.sizing import NODE_BYTES_MIN, BudgetGrowth
 from shardkv.control.commands import resize
 from shardkv.errors import ShardKVError, StorageError, StorePoisoned, WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.metadata import service
 from shardkv.servers.config import NodeSection, RouterSection
+from shardkv.servers.metadata import service
 from shardkv.topology.documents import ClusterDocument
 from shardkv.topology.view import Topology
 from shardkv_node.clock_check import wait_for_clock

@@ -62,7 +62,7 @@ def _replace_threads_and_sockets():
     from shardkv.backup import transfer
     from shardkv.base import disk_room, system
     from shardkv.client.blocking import connection
-    from shardkv.metadata import service
+    from shardkv.servers.metadata import service
     from shardkv.transport.serving import meter
     from tests.simulation.world import store
 

@@ -6,8 +6,8 @@ from functools import partial
 from itertools import count
 
 from shardkv.errors import MetadataUnavailable, OutcomeUnknown
-from shardkv.metadata.sqlite_store import SqliteStore
-from shardkv.metadata.store import NO_LEASE
+from shardkv.servers.metadata.sqlite_store import SqliteStore
+from shardkv.servers.metadata.store import NO_LEASE
 from tests.simulation.world import network, scheduler
 from tests.simulation.world.scheduler import rng
 

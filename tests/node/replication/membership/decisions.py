@@ -14,7 +14,7 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport
 from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.errors import ShardKVError
-from shardkv.metadata import replacement
+from shardkv.servers.metadata import replacement
 from shardkv.topology.documents import REPLICA_COUNTS, JobDocument
 from shardkv_node.replication.core import rollback_detection
 from shardkv_node.replication.core.membership import Membership

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.limits import Limits
-from shardkv.metadata.store import wall_ms
+from shardkv.servers.metadata.store import wall_ms
 from shardkv.transport.serving import server as server_module
 from shardkv.wire.frames import Refused, Values, Write
 from shardkv.wire.messages import Kind, Op, decode_any
