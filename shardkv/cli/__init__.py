@@ -8,6 +8,7 @@
     key_arguments, completion       keys as arguments, with their escapes; tab completion
     data                            the commands that read and write keys
     admin                           the commands that start, inspect and change a cluster
+    loadgen                         the load generator of `bench`
     terminal, progress              safe output of stored bytes; progress bars
     screen                          shortens output to the size of a terminal
     closed_streams, ending_signals  closed standard streams; cleaning up at a signal

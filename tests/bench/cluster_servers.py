@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from shardkv.loadgen.load import LoadTarget
+from shardkv.cli.loadgen.load import LoadTarget
 from shardkv.transport.address import Address
 from tests.worlds.ports import connect, free_port
 
@@ -17,8 +17,6 @@ HOST = "127.0.0.1"
 REDIS = "redis-server"
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
-FLUSH_AFTER_S = 4.5
-"""Time after the last write by which an idle node of ours has begun to flush."""
 PR_SET_PDEATHSIG = 1
 
 

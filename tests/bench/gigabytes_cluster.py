@@ -16,7 +16,7 @@ from operator import lt
 import psutil
 
 from shardkv import Admin, AsyncClient, Client, DeadlineExceeded, ShardKVError
-from shardkv.loadgen.cpu import cpu_s
+from shardkv.cli.loadgen.cpu import cpu_s
 from tests.bench.gigabytes_callers import BATCH_KEYS, TIMEOUT_S, BatchReader, CheckingReader, CheckingWriter
 from tests.bench.gigabytes_meter import GB, Figures, StepMeter
 from tests.bench.gigabytes_rows import KEY_BYTES, SHAPE, KeyTally, WrongAnswer, check, random_keys

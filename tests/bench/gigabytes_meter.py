@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 
-from shardkv.loadgen.cpu import cpu_s
+from shardkv.cli.loadgen.cpu import cpu_s
 from tests.bench.engine_contenders import directory_bytes
 from tests.bench.footprint import pss_bytes
 from tests.bench.gigabytes_callers import BenchCaller, CallLog

@@ -12,7 +12,7 @@ from tests.bench.replica_worlds import scratch
 from tests.bench.stores import BenchStore
 from tests.worlds.etcd import HOST
 from tests.worlds.ports import free_port
-lazy from tests.worlds.secure import Pki  # `interfaces --beside` runs this file in 0.10.0, which cannot import it
+lazy from tests.worlds.secure import Pki  # as in stores.py
 
 STANDBYS = 2
 

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from shardkv import Admin
-from shardkv.loadgen.cpu import cpu_s
 from tests.worlds.cluster import cluster_world
+lazy from shardkv.cli.loadgen.cpu import cpu_s  # as in stores.py
 
 TIMEOUT_S = 120
 VALUE = bytes(range(100))

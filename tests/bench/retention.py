@@ -25,7 +25,7 @@ import psutil
 
 from examples.events.events import EVENT_BYTES, between, key_at, key_of, latest, made_up_events
 from shardkv import Client
-from shardkv.loadgen.cpu import cpu_s
+from shardkv.cli.loadgen.cpu import cpu_s
 from tests.bench.engine_contenders import directory_bytes
 from tests.bench.report import note
 from tests.worlds.cluster import ClusterWorld, cluster_world

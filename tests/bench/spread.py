@@ -28,7 +28,7 @@ from pathlib import Path
 import psutil
 
 from shardkv import Admin, Client
-from shardkv.loadgen.cpu import cpu_s
+from shardkv.cli.loadgen.cpu import cpu_s
 from tests.bench.gigabytes_callers import TIMEOUT_S, CallLog
 from tests.bench.spread_trial import ROW_BYTES, add_nodes, fills, run_trial
 from tests.worlds.cluster import ClusterWorld, cluster_world

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import psutil
 
 from shardkv import Admin
-from shardkv.loadgen.cpu import cpu_s
+from shardkv.cli.loadgen.cpu import cpu_s
 from shardkv.topology.tokens import hash_token
 from tests.bench.replica_worlds import TIMEOUT_S, cluster, nodes_cpu_s, scratch
 from tests.bench.report import LESS, RATE, WITHIN

@@ -10,18 +10,20 @@ from pathlib import Path
 import psutil
 
 from shardkv import Admin, Client
-from tests.bench import cluster_servers
+from shardkv.servers.config import READ_LEASE_MS_MAX
 from tests.bench.replica_worlds import TIMEOUT_S, scratch
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.ports import HOST, kept_port
 from tests.worlds.waiting import until
 
-# `interfaces --beside` runs this file in 0.10.0, which cannot import these.
-lazy from shardkv.servers.config import READ_LEASE_MS_MAX
+# `interfaces --beside` runs this file in the last release, which may lack the modules that these import.
+lazy from tests.bench import cluster_servers
 lazy from tests.worlds.secure import Pki
 
 QUIET_SHARE = 0.2
 """The share of a core below which a store has no flush or compaction running."""
+FLUSH_AFTER_S = 4.5
+"""Time after the last write by which an idle node of ours has begun to flush."""
 SETTLE_TIMEOUT_S = 600
 NEVER_BUSY = 1000
 """A `split_busy_share` that no node reaches."""
@@ -54,7 +56,7 @@ class BenchStore:
         quiet_s = 0
         for _ in range(SETTLE_TIMEOUT_S):
             quiet_s = quiet_s + 1 if self.core_share(1) < QUIET_SHARE else 0
-            if quiet_s >= (cluster_servers.FLUSH_AFTER_S if self.admin else 1):
+            if quiet_s >= (FLUSH_AFTER_S if self.admin else 1):
                 return
         raise TimeoutError(f"The store in {self.directory} is still busy after {SETTLE_TIMEOUT_S} seconds.")
 

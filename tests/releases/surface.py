@@ -58,7 +58,6 @@ PROGRAMS = (
     "shardkv.__main__",
     "shardkv.host.helm_hooks",
     "shardkv.launcher.handover",
-    "shardkv.loadgen.__main__",
     "shardkv_node.__main__",
     "shardkv_node.engine.compaction.worker",
     "shardkv_router.__main__",

@@ -18,11 +18,11 @@ lazy from rich.console import Console
 lazy from rich.live import Live
 
 from shardkv.base.units import counted
+from shardkv.cli.loadgen.workloads import INSERT, MODIFY, READ, SCAN, WORKLOADS, Chooser, key_of
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import ClientOptions, SecondsType, json_option, show, size, with_target
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
-from shardkv.loadgen.workloads import INSERT, MODIFY, READ, SCAN, WORKLOADS, Chooser, key_of
 lazy from shardkv.cli.data import bench_peer
 lazy from shardkv.client.aio.client import AsyncClient
 lazy from shardkv.transport.loop import run_program

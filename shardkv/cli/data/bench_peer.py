@@ -12,11 +12,11 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from shardkv.cli.loadgen.apart import run_load
+from shardkv.cli.loadgen.load import Figures, Load, LoadTarget
 from shardkv.cli.options import ClientOptions
 from shardkv.client.core.target import Target, to_target
 from shardkv.errors import InvalidArgument
-from shardkv.loadgen.apart import run_load
-from shardkv.loadgen.load import Figures, Load, LoadTarget
 
 REDIS_PORT = 6379
 OURS, PEER = "shardkv", "redis"

@@ -5,12 +5,12 @@ import sys
 
 import msgspec
 
-from shardkv.loadgen.load import Figures, Load
+from shardkv.cli.loadgen.load import Figures, Load
 
 
 def run_load(load: Load) -> Figures:
     """What came of the load. The process is gone when this returns, or raises."""
-    command = [sys.executable, "-P", "-m", "shardkv.loadgen"]
+    command = [sys.executable, "-P", "-m", "shardkv.cli.loadgen"]
     done = subprocess.run(command, input=msgspec.json.encode(load), stdout=subprocess.PIPE, check=False)
     if done.returncode != 0:
         return Figures(problem=f"The generator failed with exit code {done.returncode}.")

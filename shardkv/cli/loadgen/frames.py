@@ -9,9 +9,9 @@ Invariant: an error, or a value of another size, never passes for an answer.
 
 from collections.abc import Sequence
 
+from shardkv.cli.loadgen.exchange import Exchange, WrongReply
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.loadgen.exchange import Exchange, WrongReply
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import (

@@ -6,5 +6,5 @@
     histogram, cpu          measure latency and CPU time
     apart, __main__         run it in a process of its own
 
-Invariant: an error or a wrong reply never counts as an answer. The tests are in tests/loadgen/.
+Invariant: an error or a wrong reply never counts as an answer. The tests are in tests/shardkv/cli/loadgen/.
 """

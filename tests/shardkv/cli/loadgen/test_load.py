@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
+from shardkv.cli.loadgen.apart import run_load
+from shardkv.cli.loadgen.generator import generate
+from shardkv.cli.loadgen.histogram import STEP_BITS, STEPS, LatencyHistogram
+from shardkv.cli.loadgen.load import Figures, Load, LoadTarget
 from shardkv.errors import Overloaded
-from shardkv.loadgen.apart import run_load
-from shardkv.loadgen.generator import generate
-from shardkv.loadgen.histogram import STEP_BITS, STEPS, LatencyHistogram
-from shardkv.loadgen.load import Figures, Load, LoadTarget
-from tests.loadgen.small_server import SmallServer
+from tests.shardkv.cli.loadgen.small_server import SmallServer
 
 SHARES = (0.5, 0.99, 0.999)
 

@@ -6,7 +6,7 @@ whole. Replies come in the order of the requests, so there is nothing to match.
 
 from collections.abc import Sequence
 
-from shardkv.loadgen.exchange import Exchange, WrongReply
+from shardkv.cli.loadgen.exchange import Exchange, WrongReply
 
 OK = b"+OK\r\n"
 SHOWN_BYTES = 80

@@ -6,10 +6,10 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.loadgen.exchange import Dialect, Exchange
-from shardkv.loadgen.frames import Frames
-from shardkv.loadgen.resp import Resp
-from shardkv.loadgen.workloads import key_of
+from shardkv.cli.loadgen.exchange import Dialect, Exchange
+from shardkv.cli.loadgen.frames import Frames
+from shardkv.cli.loadgen.resp import Resp
+from shardkv.cli.loadgen.workloads import key_of
 from shardkv.topology.documents import ShardDocument
 
 BUSY_MAX = 0.8

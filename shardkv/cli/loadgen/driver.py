@@ -10,8 +10,8 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 
-from shardkv.loadgen.exchange import Dialect, Exchange, ReplyReader, WrongReply
-from shardkv.loadgen.histogram import STEP_BITS, LatencyHistogram
+from shardkv.cli.loadgen.exchange import Dialect, Exchange, ReplyReader, WrongReply
+from shardkv.cli.loadgen.histogram import STEP_BITS, LatencyHistogram
 from shardkv.transport.address import connected_socket, is_socket
 
 CONNECT_TIMEOUT_S = 5.0

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
+from shardkv.cli.loadgen.exchange import Exchange, ReplyReader, WrongReply
+from shardkv.cli.loadgen.frames import CHECK_EVERY, CTX, REQUEST_ID, Frames
+from shardkv.cli.loadgen.resp import Resp
 from shardkv.errors import InvalidArgument
-from shardkv.loadgen.exchange import Exchange, ReplyReader, WrongReply
-from shardkv.loadgen.frames import CHECK_EVERY, CTX, REQUEST_ID, Frames
-from shardkv.loadgen.resp import Resp
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import (

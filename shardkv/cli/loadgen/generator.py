@@ -6,10 +6,10 @@ from contextlib import closing
 from itertools import cycle
 
 from shardkv.base.system import pin_to_cores
-from shardkv.loadgen.cpu import cpu_s_of
-from shardkv.loadgen.driver import Driver, clock, connect
-from shardkv.loadgen.exchange import Exchange, WrongReply
-from shardkv.loadgen.load import Figures, Load
+from shardkv.cli.loadgen.cpu import cpu_s_of
+from shardkv.cli.loadgen.driver import Driver, clock, connect
+from shardkv.cli.loadgen.exchange import Exchange, WrongReply
+from shardkv.cli.loadgen.load import Figures, Load
 from shardkv.transport.address import format_address, problem_of
 
 SHARES = (0.5, 0.99, 0.999)

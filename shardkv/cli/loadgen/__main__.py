@@ -6,8 +6,8 @@ import sys
 
 import msgspec
 
-from shardkv.loadgen.generator import generate
-from shardkv.loadgen.load import Load
+from shardkv.cli.loadgen.generator import generate
+from shardkv.cli.loadgen.load import Load
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # whoever started this tells of Ctrl-C
