@@ -7,6 +7,7 @@ import pytest
 
 from tests.simulation.removals import NOT_NOTICED, REMOVALS
 from tests.simulation.scenarios import SCENARIOS
+from tests.worlds.edits import edited_code
 
 ROOT = Path(__file__).parents[2]
 REMOVAL_SEEDS = 12
@@ -20,7 +21,7 @@ def test_every_rule_has_a_removal_that_fits_the_code_or_a_reason():
     rules |= {*re.findall(r"^\| (L\d+) ", text, re.MULTILINE)}
     assert {"compared", "retired-ids", "frozen", "L1"} <= rules
     assert rules <= {rule for name in REMOVALS for rule in name.split("+")} | NOT_NOTICED.keys()
-    assert all(removal.compile() for removal in REMOVALS.values())
+    assert all(edited_code(removal.edits) for removal in REMOVALS.values())
 
 
 def test_the_scenario_of_each_removal_also_runs_with_all_rules():

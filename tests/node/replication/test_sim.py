@@ -1,5 +1,6 @@
 """The replication protocol under directed schedules and random faults, and that these notice each missing rule."""
 
+from contextlib import ExitStack
 from itertools import islice
 
 import pytest
@@ -12,10 +13,11 @@ from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.state import HEARTBEAT_S
 from shardkv_node.replication.log import storage
 from tests.cases import long_only, seeds
-from tests.node.replication.mutants import MUTANTS, mutate
+from tests.node.replication.mutants import MUTANTS, edits_of
 from tests.node.replication.scenarios import Scenario, play
 from tests.node.replication.sick_scenarios import SCENARIOS
 from tests.node.replication.sim import Storm
+from tests.worlds.edits import apply_edits, edited_code
 
 STORMS = 64
 RARE_STORMS = {
@@ -68,18 +70,22 @@ def test_random_faults_with_leases_that_outlast_a_takeover(batch):
     assert sum(islice(leased, 4)) or any(leased)
 
 
+def test_each_mutant_fits_the_code():
+    assert all(edited_code(edits_of(*mutant)) for mutant in MUTANTS.values())
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("rule", MUTANTS)
-def test_a_missing_rule_is_noticed(rule, monkeypatch):
-    mutate(monkeypatch, *MUTANTS[rule])
+def test_a_missing_rule_is_noticed(rule):
     seed = 0
-    with pytest.raises(AssertionError):
-        for scenario in SCENARIOS:
-            play(scenario)
-        for seed in range(150):
-            Storm(seed).run()
+    with ExitStack() as patches:
+        apply_edits(patches, edits_of(*MUTANTS[rule]))
+        with pytest.raises(AssertionError):
+            for scenario in SCENARIOS:
+                play(scenario)
+            for seed in range(150):
+                Storm(seed).run()
     if seed >= STORMS:  # no other test shows that this seed is clean with the rule
-        monkeypatch.undo()
         Storm(seed).run()
 
 

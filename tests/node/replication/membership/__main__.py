@@ -3,12 +3,12 @@
 import argparse
 import gc
 import os
-from types import SimpleNamespace
+from contextlib import ExitStack
 
 from shardkv.control.shards import replicas
 from tests.node.replication.membership.scopes import FIXES, SCOPES
 from tests.node.replication.membership.search import Exploration
-from tests.node.replication.mutants import mutate
+from tests.worlds.edits import apply_edits
 
 
 def main():
@@ -18,10 +18,8 @@ def main():
     options, expected, code = parser.parse_args(), None, 0
     if options.without:
         _, expected, *edits = FIXES[options.without]
-        permanently = SimpleNamespace(setattr=setattr)
-        for edit in edits:
-            mutate(permanently, *edit)
-        mutate(permanently, replicas.check_members, "name = f", "return f")  # the model must see the harm itself
+        unchecked = replicas.check_members, "name = f", "return f"  # the model must see the harm itself
+        apply_edits(ExitStack(), [*edits, unchecked])
     gc.disable()
     exploration = Exploration(SCOPES[options.scope])
     for kind, trace in exploration.findings():

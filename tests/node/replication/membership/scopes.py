@@ -31,13 +31,13 @@ SCOPES = {
 }
 
 _DROP_PRIMARY = """if len({*self._answering_members(document)} - {document.node}) + 1 >= document.min_isr:
-            document = documents.with_isr(document, {*document.isr} - {document.node})
-        return "takeovers","""
+        document = documents.with_isr(document, {*document.isr} - {document.node})
+    return "takeovers","""
 _DROP_TARGET = """if change.target != shard.node and len(shard.isr) > shard.min_isr:
         return change.target
     learners ="""
 
-# Each has its scope, the finding, and edits of functions, as in ../mutants.py.
+# Each has its scope, the finding, and edits of functions, as in tests/worlds/edits.py.
 FIXES = {
     "P18 a witness counts while it is moved": (
         "move-with-one-behind",
