@@ -128,7 +128,9 @@ def give_up_at_the_last_moment(world):
 
 
 def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp_path):
-    earlier = [releases.release(commit).shardkv for commit in (releases.SEVENTH, releases.THIRD, releases.FIRST)]
+    earlier = [
+        releases.release(commit).shardkv for commit in (releases.V0_6_0, releases.V0_2_0, releases.V0_1_0_WIRE_1)
+    ]
     with machines_world(tmp_path, BOXES) as world:
         a, b, _, _ = world.net.addresses.values()
         developer.boot(world)

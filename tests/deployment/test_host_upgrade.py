@@ -12,7 +12,7 @@ from tests.deployment.founding import owner, provide
 from tests.releases.running_load import finish, running_load
 from tests.worlds.machines import machines_world
 from tests.worlds.older_python import BUILD, EXTRAS, SOURCE, run_script
-from tests.worlds.releases import LAST, TENTH, release
+from tests.worlds.releases import LAST, V0_9_0, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
@@ -34,7 +34,7 @@ def set_up(world, program):
 
 
 def test_older_machines_need_a_full_stop_and_are_told_so(tmp_path):
-    old = release(TENTH).shardkv
+    old = release(V0_9_0).shardkv
     with machines_world(tmp_path, HOSTS) as world, ThreadPoolExecutor() as pool:
         set_up(world, old)
         world.run("box-1", f". /etc/shardkv/admin.env && {old} put key kept")

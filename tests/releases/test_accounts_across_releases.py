@@ -14,7 +14,7 @@ from tests.deployment.host_records import adopting
 from tests.releases.launched_cluster import old_cluster
 from tests.worlds.accounts import OTHER, connect_as_other, exchange, http_get_as_other, shardkv_as_other
 from tests.worlds.ports import free_port
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import V0_10_0, release
 
 pytestmark = pytest.mark.long
 
@@ -25,7 +25,7 @@ def pids(cluster):
 
 def test_an_upgrade_asks_once_before_it_stops_anything(tmp_path):
     page = free_port()
-    with old_cluster(ELEVENTH, tmp_path, f"--nodes 1 --web-port {page}") as cluster:
+    with old_cluster(V0_10_0, tmp_path, f"--nodes 1 --web-port {page}") as cluster:
         cluster.installation.upgrade()
         before = pids(cluster)
         with connect_as_other(cluster.port) as program, connect_as_other(page) as prometheus:
@@ -42,7 +42,7 @@ def test_an_upgrade_asks_once_before_it_stops_anything(tmp_path):
             cluster.run("cluster restart --rolling --yes")
         assert exchange(connect_as_other(cluster.port), b"GET key\r\n").startswith(b"-NOAUTH")
         assert http_get_as_other(page, "/metrics")[0] == 401
-        old_client = shardkv_as_other("get", "key", source=release(ELEVENTH).source, SHARDKV_ROUTER=cluster.address)
+        old_client = shardkv_as_other("get", "key", source=release(V0_10_0).source, SHARDKV_ROUTER=cluster.address)
         assert "--insecure" in old_client.stderr
         with connect_as_other(cluster.port) as program:
             program.sendall(f"AUTH app {token}\r\n".encode())
@@ -54,7 +54,7 @@ def test_an_upgrade_asks_once_before_it_stops_anything(tmp_path):
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_host_restart_asks_before_it_stops_anything(tmp_path, monkeypatch, is_adopted):
     """`host upgrade` continues as `host restart` of the new release. The routers are real, but systemd is not."""
-    with old_cluster(ELEVENTH, tmp_path, "--nodes 1") as cluster:
+    with old_cluster(V0_10_0, tmp_path, "--nodes 1") as cluster:
         data, restart = tmp_path / "shardkv-data", Mock()
         sockets = json.loads((data / "run/cluster.json").read_text())["sockets"]
         host = adopting(data)
@@ -80,7 +80,7 @@ def test_host_restart_asks_before_it_stops_anything(tmp_path, monkeypatch, is_ad
 def test_an_insecure_cluster_keeps_serving_all_accounts(tmp_path, how):
     page = free_port()
     options = "--bind 0.0.0.0 --insecure" if how == "option" else ""
-    with old_cluster(ELEVENTH, tmp_path, f"--nodes 1 --web-port {page} {options}") as cluster:
+    with old_cluster(V0_10_0, tmp_path, f"--nodes 1 --web-port {page} {options}") as cluster:
         cluster.installation.upgrade()
         if how == "file":
             with (tmp_path / "small.toml").open("a") as file:

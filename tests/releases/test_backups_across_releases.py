@@ -9,7 +9,7 @@ from tests.releases.launched_cluster import old_cluster
 from tests.releases.mixed_cluster import MixedCluster, accept_older_servers
 from tests.shardkv.backup.world import cluster, contents, fill
 from tests.worlds.following import following
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, LAST, NINTH, SIXTH, THIRD, release
+from tests.worlds.releases import LAST, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_7_0, V0_8_0, release
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -23,7 +23,7 @@ with Admin(sys.argv[1], timeout=60) as admin:
 """
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, EIGHTH, NINTH])
+@pytest.mark.parametrize("commit", [V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_7_0, V0_8_0])
 def test_a_backup_that_a_release_has_made_restores_exactly(tmp_path, monkeypatch, commit):
     accept_older_servers(monkeypatch)
     keys = [b"key-%05d" % number for number in range(300)]

@@ -7,7 +7,7 @@ import pytest
 from shardkv import Admin, KeyspaceFull
 from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.direct import KEYS
-from tests.worlds.releases import ELEVENTH
+from tests.worlds.releases import V0_10_0
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -24,7 +24,7 @@ def test_a_batch_is_whole_at_every_stage_of_an_upgrade(tmp_path):
         db.delete_many(keys)
 
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = ELEVENTH
+        world.commit = V0_10_0
         world.start()
         with Admin(world.addresses, timeout=60) as admin:
             admin.create_keyspace("small", shards=4, max_bytes=100_000)

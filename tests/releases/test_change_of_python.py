@@ -13,7 +13,7 @@ from tests.releases.launched_cluster import LaunchedCluster
 from tests.releases.running_load import finish, running_load
 from tests.worlds.older_python import SOURCE, SWITCH, build_wheels, installation_script, run_script
 from tests.worlds.ports import free_port
-from tests.worlds.releases import ELEVENTH, Installation
+from tests.worlds.releases import V0_10_0, Installation
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -23,7 +23,7 @@ def test_no_call_fails(tmp_path):
     run_script(installation_script("venv"), tmp_path)
     run_script("builder/bin/pip install --no-index wheels/*.whl", tmp_path)
     second, config = Installation(tmp_path / "builder"), tmp_path / "small.toml"
-    cluster = LaunchedCluster(ELEVENTH, tmp_path, Installation(tmp_path / "venv"))
+    cluster = LaunchedCluster(V0_10_0, tmp_path, Installation(tmp_path / "venv"))
     settings = "[engine]\nmemtable_bytes_max = 16384\n"  # so that nodes flush during the switch
     cluster.up(f"--replicas 3 --secure --web-port {free_port()}", config=f"{settings}[router]\nwire_v1 = true\n")
     try:

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import Admin, Client, LockHeld, UnknownOperation
 from tests.releases.launched_cluster import old_cluster
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import V0_10_0, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -25,7 +25,7 @@ with Client(sys.argv[1], keyspace=sys.argv[2]) as db, Admin(sys.argv[1]) as admi
 
 def test_a_client_of_0_10_0_is_listed_and_continues_after_a_disconnect(shared_cluster, tmp_path):
     keyspace = shared_cluster.new_keyspace(shards=2)
-    command = [release(ELEVENTH).python, "-I", "-c", OLD_CLIENT, shared_cluster.address, keyspace]
+    command = [release(V0_10_0).python, "-I", "-c", OLD_CLIENT, shared_cluster.address, keyspace]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=tmp_path) as old,
         Admin(shared_cluster.address) as admin,
@@ -43,7 +43,7 @@ def test_a_client_of_0_10_0_is_listed_and_continues_after_a_disconnect(shared_cl
 
 def test_a_client_with_a_name_works_on_servers_of_0_10_0_and_through_their_upgrade(tmp_path):
     with (
-        old_cluster(ELEVENTH, tmp_path, "--nodes 2") as cluster,
+        old_cluster(V0_10_0, tmp_path, "--nodes 2") as cluster,
         Client(cluster.address, client_name="new") as db,
         Admin(cluster.address) as admin,
     ):

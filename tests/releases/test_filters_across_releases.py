@@ -14,7 +14,7 @@ from shardkv_node.engine.tables.walk import TableWalk
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.verify import verify_store
 from tests.releases.mixed_cluster import MixedCluster, accept_older_servers
-from tests.worlds.releases import LAST, SEVENTH, release
+from tests.worlds.releases import LAST, V0_6_0, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -83,12 +83,12 @@ def test_a_cluster_rewrites_old_filters_on_request(tmp_path, monkeypatch):
 
     accept_older_servers(monkeypatch)
     with closing(MixedCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as world:
-        world.commit = SEVENTH
+        world.commit = V0_6_0
         world.start()
         with Admin(world.addresses, timeout=60) as admin, world.client(timeout=60) as db:
             db.put_many(ROWS)
             subprocess.run(
-                [release(SEVENTH).shardkv, "cluster", "compact", "--router", world.addresses[0]],
+                [release(V0_6_0).shardkv, "cluster", "compact", "--router", world.addresses[0]],
                 cwd=tmp_path,
                 check=True,
             )

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from shardkv import Client
-from tests.worlds.releases import EIGHTH, ELEVENTH, release
+from tests.worlds.releases import V0_7_0, V0_10_0, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -18,7 +18,7 @@ def test_an_import_continues_with_the_files_of_0_7_0(shared_cluster, tmp_path):
         command = [python, "-m", "shardkv", *line.split(), *where]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 
-    first, second = release(EIGHTH).python, sys.executable
+    first, second = release(V0_7_0).python, sys.executable
     keyspace = shared_cluster.new_keyspace("hash", shards=1)
     (tmp_path / "a.csv").write_text("id\na\n")
     rows = "".join(f"{number}\n" for number in range(4100))
@@ -44,7 +44,7 @@ def test_an_export_that_was_started_without_a_snapshot_by_default_resumes_withou
     keyspace = shared_cluster.new_keyspace("hash", shards=2)
     with Client(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
         db.put_many({"a": '{"n": 1}', "b": '{"n": "text"}'})
-        assert "does not fit" in export(release(ELEVENTH).python)
+        assert "does not fit" in export(release(V0_10_0).python)
         db.put("b", '{"n": 2}')
     assert "Exported 2 rows" in export(sys.executable, "--resume")
     assert json.loads((tmp_path / "out" / "_manifest.json").read_text())["snapshot"] is False

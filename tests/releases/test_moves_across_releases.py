@@ -10,7 +10,7 @@ from shardkv import Admin
 from shardkv_node.runtime.failpoints import VARIABLE
 from tests.releases.mixed_cluster import CONFIG, MixedCluster, accept_older_servers
 from tests.worlds.leftovers import left_over
-from tests.worlds.releases import SECOND
+from tests.worlds.releases import V0_1_0_WIRE_2
 from tests.worlds.replicated import ROWS, finish, in_sync, working
 from tests.worlds.waiting import until
 
@@ -25,7 +25,7 @@ BALLAST = {b"ballast:%d" % number: b"%05d" % number * 200 for number in range(15
 def world(tmp_path, monkeypatch):
     accept_older_servers(monkeypatch)
     with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config=CONFIG)) as world:
-        world.commit = SECOND
+        world.commit = V0_1_0_WIRE_2
         world.start()
         with world.client(timeout=30) as db:
             db.put_many(BALLAST)

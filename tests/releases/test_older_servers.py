@@ -11,7 +11,7 @@ from shardkv.wire.hello import Identity, check_hello
 from shardkv.wire.messages import Hello, raw
 from tests.releases.launched_cluster import old_cluster
 from tests.worlds.ports import free_port
-from tests.worlds.releases import TENTH, release
+from tests.worlds.releases import V0_9_0, release
 
 STEPS = f"Stop its cluster, install shardkv {__version__}, and start it on the same directories."
 
@@ -42,7 +42,7 @@ def test_an_older_cluster_is_refused_until_it_is_stopped_and_started(tmp_path):
         async with AsyncClient(cluster.address, timeout=30) as db:
             await db.get("a")
 
-    with old_cluster(TENTH, tmp_path, "--nodes 1") as cluster:
+    with old_cluster(V0_9_0, tmp_path, "--nodes 1") as cluster:
         cluster.run(f"put a kept --router {cluster.address}")
         meta = cluster.record_of("meta")["address"]
         cluster.installation.upgrade()
@@ -69,7 +69,7 @@ def test_an_older_cluster_is_refused_until_it_is_stopped_and_started(tmp_path):
 
         meta = cluster.record_of("meta")["address"]
         for options in ("node run --data-dir old", "router run"):
-            command = [release(TENTH).shardkv, *f"{options} --name old --meta {meta} --port {free_port()}".split()]
+            command = [release(V0_9_0).shardkv, *f"{options} --name old --meta {meta} --port {free_port()}".split()]
             done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
             assert done.returncode and STEPS in done.stderr, done.stderr
         with Admin(cluster.address, timeout=30) as admin:

@@ -18,7 +18,7 @@ from tests.releases import make_golden
 from tests.releases.make_golden import CENTURY_S, MAX_BYTES, read, watched
 from tests.worlds.changes import Meta
 from tests.worlds.cluster import ClusterWorld
-from tests.worlds.releases import FIRST, SECOND, THIRD
+from tests.worlds.releases import V0_1_0_WIRE_1, V0_1_0_WIRE_2, V0_2_0
 
 GOLDEN = Path(__file__).with_name("golden")
 WITH_NAMED_LOGS = ("0.10.0", "0.11.0")
@@ -52,7 +52,7 @@ def checked_cluster(release, directory):
         yield world, admin
 
 
-@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD, "0.3.0"])
+@pytest.mark.parametrize("release", [V0_1_0_WIRE_1, V0_1_0_WIRE_2, V0_2_0, "0.3.0"])
 def test_the_data_of_a_release_opens_whole(release, tmp_path):
     with checked_cluster(release, tmp_path) as (_, admin):
         assert admin.status().default_replicas == 1

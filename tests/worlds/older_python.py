@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.worlds.releases import ELEVENTH, ROOT, release
+from tests.worlds.releases import ROOT, V0_10_0, release
 
 EXTRAS = "[etcd,tls,web]"
 SOURCE = shlex.quote(f"{ROOT}{EXTRAS}")
@@ -44,7 +44,7 @@ def run_script(script: str, directory: Path, code: int = 0) -> str:
 
 def build_wheels(directory: Path) -> None:
     """Build the last release into `old-wheels`, and this one as the manual says."""
-    source = shlex.quote(f"{release(ELEVENTH).source}{EXTRAS}")
+    source = shlex.quote(f"{release(V0_10_0).source}{EXTRAS}")
     run_script(f"{older_python()} -m venv old-builder && old-builder/bin/pip wheel -w old-wheels {source}", directory)
     run_script(BUILD.replace("SOURCE", SOURCE), directory)
 

@@ -15,7 +15,7 @@ from shardkv_node.offline.store_command import DAMAGED
 from tests.releases.mixed_cluster import CONFIG, MixedCluster
 from tests.router.protocols.peers import RedisPeer
 from tests.shardkv.backup.world import cluster, contents, lose
-from tests.worlds.releases import ELEVENTH
+from tests.worlds.releases import V0_10_0
 from tests.worlds.waiting import until
 
 
@@ -266,7 +266,7 @@ def test_old_servers_take_a_transaction_that_finds_nothing_to_delete(tmp_path):
 @contextmanager
 def old_cluster_with_a_backup(directory):
     with closing(MixedCluster(directory, partition="hash", nodes=2, routers=1, config=CONFIG)) as world:
-        world.commit = ELEVENTH  # the last release that forgets its deletes after a loss
+        world.commit = V0_10_0  # the last release that forgets its deletes after a loss
         world.start()
         with Admin(world.addresses, timeout=60) as world.admin:
             create_half_on_each_node(world.admin, "shop")

@@ -34,7 +34,7 @@ from tests.shardkv.backup.make_golden import YEAR_2100, as_json
 from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, contents, fill, states, wait_only, write_key
 from tests.worlds.cluster import shardkv
 from tests.worlds.following import following, restored
-from tests.worlds.releases import release
+from tests.worlds.releases import V0_3_0, release
 from tests.worlds.transfers import ACCOUNTS, transfers
 from tests.worlds.waiting import until
 
@@ -519,7 +519,7 @@ def test_a_location_that_cannot_be_written_ends_it_only_at_the_start(world, tmp_
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_it_takes_over_the_location_of_version_0_3_0(world, tmp_path):
-    command = [release("5da0e0c8").shardkv, "backup", "follow", str(tmp_path), "--every", "0.2", "--json"]
+    command = [release(V0_3_0).shardkv, "backup", "follow", str(tmp_path), "--every", "0.2", "--json"]
     world.admin.create_keyspace("other", shards=1)
     with world.client(timeout=60) as db:
         with subprocess.Popen([*command, "--router", world.addresses[0]], cwd=tmp_path, stdout=subprocess.PIPE) as old:
