@@ -18,7 +18,6 @@ processes of the cluster, so an outdated or copied file does no harm.
 
 import errno
 import os
-import re
 from itertools import pairwise
 from pathlib import Path
 
@@ -33,6 +32,7 @@ from shardkv.base.data_directory import (
 )
 from shardkv.base.git_ignore import ignore_in_git
 from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.version import is_supported
 
 FORMAT = 1
 FORMAT_ADOPTED = 2
@@ -179,7 +179,7 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     @property
     def is_supported(self) -> bool:
         """Whether the launcher that has written this file can be upgraded while its cluster serves."""
-        return [*map(int, re.findall(r"\d+", self.launcher_version))] >= [0, 10]
+        return is_supported(self.launcher_version)
 
 
 def _migrate_processes(file: ProcessesFile) -> None:

@@ -31,7 +31,7 @@ import msgspec
 
 from shardkv.base.this_program import process_name, signature
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
-from shardkv.version import __version__
+from shardkv.version import OLDEST_SUPPORTED, __version__
 from shardkv.wire.messages import FEATURES, MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
 lazy from shardkv.base.secret_file import SecretFile
 
@@ -105,7 +105,6 @@ class Identity:
         fields.setdefault("takes_extensions", self.takes_extensions)
         fields.setdefault("resends", self.role == "router")
         fields.setdefault("lineage", self.lineage)
-        fields.setdefault("limits", None)
         fields.setdefault("release", __version__)
         if self.client_name is not None:
             fields |= {"client_name": self.client_name or signature(), "process": process_name()}
@@ -181,7 +180,8 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
         )
     if peer.is_unsupported:
         raise VersionMismatch(
-            f"The {peer.role} {peer.name!r} runs a release before 0.10.0, which cannot work with {__version__}.",
+            f"The {peer.role} {peer.name!r} runs a release before {OLDEST_SUPPORTED}, which cannot work with "
+            f"{__version__}.",
             hint=f"Stop its cluster, install shardkv {__version__}, and start it on the same directories.",
         )
     if me.cluster_id and peer.cluster_id and me.cluster_id != peer.cluster_id:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import psutil
 
+from shardkv.version import __version__
 from shardkv.wire.frames import Call, Read, Refused, Reply, Request, decode_reply, encode, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Op, raw
 from tests.worlds.cluster import ClusterWorld
@@ -119,9 +120,8 @@ def frame(body: bytes) -> bytes:
 
 
 def hello(*, magic: str = MAGIC, protocol: int = PROTOCOL_VERSION, role: str = "client", cluster: Any = None) -> bytes:
-    return frame(
-        encode(call(Op.HELLO, Hello(magic, protocol, role, "stranger", cluster, 0, limits=None), request_id=0))
-    )
+    message = Hello(magic, protocol, role, "stranger", cluster, 0, release=__version__)
+    return frame(encode(call(Op.HELLO, message, request_id=0)))
 
 
 def is_sentence(message: str) -> bool:

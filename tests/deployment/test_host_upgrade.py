@@ -9,14 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.deployment.founding import owner, provide
+from tests.deployment.scripts import run_script
 from tests.releases.running_load import finish, running_load
 from tests.worlds.machines import machines_world
-from tests.worlds.older_python import BUILD, EXTRAS, SOURCE, run_script
-from tests.worlds.releases import LAST, V0_9_0, release
+from tests.worlds.releases import LAST, ROOT, V0_10_0, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
 HOSTS = ["box-1", "box-2", "box-3"]
+EXTRAS = "[etcd,tls,web]"
 SHARDKV = "/opt/shardkv/bin/shardkv"
 UPGRADE = f"PIP_NO_INDEX=1 {SHARDKV} host upgrade wheels/shardkv-*.whl"
 CONFIG = "/etc/shardkv/shardkv.toml"
@@ -34,7 +35,7 @@ def set_up(world, program):
 
 
 def test_older_machines_need_a_full_stop_and_are_told_so(tmp_path):
-    old = release(V0_9_0).shardkv
+    old = release(V0_10_0).shardkv
     with machines_world(tmp_path, HOSTS) as world, ThreadPoolExecutor() as pool:
         set_up(world, old)
         world.run("box-1", f". /etc/shardkv/admin.env && {old} put key kept")
@@ -50,7 +51,7 @@ def test_older_machines_need_a_full_stop_and_are_told_so(tmp_path):
 def test_no_call_fails(tmp_path):
     built = tmp_path / "built"
     built.mkdir()
-    run_script(BUILD.replace("SOURCE", SOURCE), built)
+    run_script(f"python3.15 -m venv builder && builder/bin/pip wheel -w wheels '{ROOT}{EXTRAS}'", built)
     run_script(f"builder/bin/pip wheel -f wheels -w old-wheels '{release(LAST).source}{EXTRAS}'", built)
     old_client = release(LAST).python
     with machines_world(tmp_path, HOSTS) as world:
@@ -82,7 +83,7 @@ def test_no_call_fails(tmp_path):
 
         other = "/opt/other/shardkv"  # an override that starts another release
         run("box-1", f"mkdir /opt/other && cp -r /opt/shardkv/lib/python3.15/site-packages/shardkv {other}")
-        run("box-1", f"""echo '__version__ = "0.99.0"' >{other}/version.py""")
+        run("box-1", f"""echo '__version__ = "0.99.0"' >>{other}/version.py""")
         override = world.path("box-1", "/etc/systemd/system/shardkv-router.service.d/override.conf")
         override.parent.mkdir()
         override.write_text("[Service]\nEnvironment=PYTHONPATH=/opt/other\n")

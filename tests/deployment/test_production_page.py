@@ -10,9 +10,9 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from tests.deployment.scripts import run_script
 from tests.worlds.documents import DOCS, ROOT, blocks
 from tests.worlds.machines import machines_world
-from tests.worlds.older_python import run_script
 from tests.worlds.s3_mock import mock_s3
 from tests.worlds.waiting import until
 

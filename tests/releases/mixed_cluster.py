@@ -12,7 +12,7 @@ CONFIG = SMALL + "[router]\npark_ms = 30000\n"
 
 
 def accept_older_servers(monkeypatch):
-    """Let this process fill a cluster older than 0.10.0, in order to check what that has stored."""
+    """Let this process fill a cluster older than the last release, in order to check what that has stored."""
     monkeypatch.setattr(Hello, "is_unsupported", False)
 
 

@@ -1,4 +1,4 @@
-"""Running servers older than 0.10.0 are refused, with the steps that upgrade them."""
+"""Running servers older than the last release are refused, with the steps that upgrade them."""
 
 import asyncio
 import subprocess
@@ -7,11 +7,12 @@ import msgspec
 import pytest
 
 from shardkv import Admin, AsyncClient, Client, VersionMismatch, __version__
+from shardkv.version import OLDEST_SUPPORTED
 from shardkv.wire.hello import Identity, check_hello
 from shardkv.wire.messages import Hello, raw
 from tests.releases.launched_cluster import old_cluster
 from tests.worlds.ports import free_port
-from tests.worlds.releases import V0_9_0, release
+from tests.worlds.releases import LAST_VERSION, V0_9_0, V0_10_0, release
 
 STEPS = f"Stop its cluster, install shardkv {__version__}, and start it on the same directories."
 
@@ -25,10 +26,17 @@ def hello_up_to(last_field, role):
 def test_the_hello_of_a_server_shows_its_release(role):
     me = Identity("node", "me")
     assert hello_up_to("release", role).release == __version__
-    check_hello(me, hello_up_to("limits", role))
-    with pytest.raises(VersionMismatch, match=f"The {role} 'peer' runs a release before 0.10.0") as refused:
-        check_hello(me, hello_up_to("lineage", role))
-    assert refused.value.hint == STEPS
+    for version in LAST_VERSION, __version__, "0.100.0rc1", "1.0":
+        check_hello(me, Identity(role, "peer").hello(release=version))
+    older = [Identity(role, "peer").hello(release=version) for version in ("0.10.99", "0.9.0", "", "\u00b2.x")]
+    for hello in hello_up_to("limits", role), hello_up_to("lineage", role), *older:
+        with pytest.raises(VersionMismatch, match=f"The {role} 'peer' runs a release before {LAST_VERSION}") as refused:
+            check_hello(me, hello)
+        assert refused.value.hint == STEPS
+
+
+def test_the_oldest_supported_release_is_the_one_whose_upgrade_is_tested():
+    assert OLDEST_SUPPORTED == LAST_VERSION
 
 
 def test_a_client_may_leave_out_the_fields_with_defaults():
@@ -37,12 +45,13 @@ def test_a_client_may_leave_out_the_fields_with_defaults():
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_an_older_cluster_is_refused_until_it_is_stopped_and_started(tmp_path):
+@pytest.mark.parametrize("commit", [V0_9_0, V0_10_0])
+def test_an_older_cluster_is_refused_until_it_is_stopped_and_started(tmp_path, commit):
     async def get():
         async with AsyncClient(cluster.address, timeout=30) as db:
             await db.get("a")
 
-    with old_cluster(V0_9_0, tmp_path, "--nodes 1") as cluster:
+    with old_cluster(commit, tmp_path, "--nodes 1") as cluster:
         cluster.run(f"put a kept --router {cluster.address}")
         meta = cluster.record_of("meta")["address"]
         cluster.installation.upgrade()
@@ -69,7 +78,7 @@ def test_an_older_cluster_is_refused_until_it_is_stopped_and_started(tmp_path):
 
         meta = cluster.record_of("meta")["address"]
         for options in ("node run --data-dir old", "router run"):
-            command = [release(V0_9_0).shardkv, *f"{options} --name old --meta {meta} --port {free_port()}".split()]
+            command = [release(commit).shardkv, *f"{options} --name old --meta {meta} --port {free_port()}".split()]
             done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
             assert done.returncode and STEPS in done.stderr, done.stderr
         with Admin(cluster.address, timeout=30) as admin:

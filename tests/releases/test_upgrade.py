@@ -12,7 +12,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.writes.dedupe import DedupeRecord
 from tests.node.engine.table_builders import DEFAULT_OPTIONS, open_table, read_all, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
-from tests.worlds.releases import LAST, LAST_VERSION, V0_3_0, V0_9_0, release
+from tests.worlds.releases import LAST, LAST_VERSION, V0_3_0, V0_10_0, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -100,7 +100,7 @@ def test_neither_a_second_environment_nor_a_removed_key_stops_a_process(tmp_path
         cluster.restart_as_documented()
 
 
-@pytest.mark.parametrize("commit", [V0_3_0, V0_9_0])
+@pytest.mark.parametrize("commit", [V0_3_0, V0_10_0])
 def test_an_older_cluster_needs_a_full_stop_and_is_told_so(tmp_path, commit):
     with old_cluster(commit, tmp_path, "--replicas 3 --secure") as cluster:
         cluster.run(f"put a kept --router {cluster.address}")

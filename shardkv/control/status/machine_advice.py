@@ -1,11 +1,11 @@
 """Advice about whole machines: the replacement of one that `host up` has set up, and an unfinished upgrade."""
 
-import re
 from collections.abc import Iterator, Sequence
 
 from shardkv.topology.machines import host_in
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
+from shardkv.version import numbers_of
 lazy from shardkv.control.status.status import Node, Process
 
 
@@ -38,13 +38,9 @@ def upgrade_advice(nodes: Sequence[Node], processes: Sequence[Process]) -> Itera
     """Name the running processes that have an older version than another one."""
     versions = {process.name: process.version for process in processes if process.role != "etcd"}
     versions |= {node.name: node.version for node in nodes}
-    newest = max(versions.values(), key=_numbers_of, default="")
+    newest = max(versions.values(), key=numbers_of, default="")
     if older := [name for name, version in versions.items() if version and version != newest]:
         yield advice(
             f"An upgrade to version {newest} is not finished, so automatic balance rests. ",
             (Step("upgrade", older), ", one at a time; see docs/upgrading.md."),
         )
-
-
-def _numbers_of(version: str) -> list[int]:
-    return [*map(int, re.findall(r"\d+", version))]

@@ -12,10 +12,10 @@ from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import hash_token
 from shardkv_node.offline.store_command import DAMAGED
-from tests.releases.mixed_cluster import CONFIG, MixedCluster
+from tests.releases.mixed_cluster import CONFIG, MixedCluster, accept_older_servers
 from tests.router.protocols.peers import RedisPeer
 from tests.shardkv.backup.world import cluster, contents, lose
-from tests.worlds.releases import V0_10_0
+from tests.worlds.releases import LAST, V0_10_0
 from tests.worlds.waiting import until
 
 
@@ -205,8 +205,9 @@ def drop_only_from(world, left, right):
 
 
 @pytest.mark.long
-def test_deletes_stay_if_the_backup_was_taken_before_the_upgrade(tmp_path):
-    with old_cluster_with_a_backup(tmp_path) as world:
+def test_deletes_stay_if_the_backup_was_taken_before_the_upgrade(tmp_path, monkeypatch):
+    accept_older_servers(monkeypatch)
+    with old_cluster_with_a_backup(V0_10_0, tmp_path) as world:
         world.upgrade("meta", *world.nodes, *world.routers)
         lose(world, tmp_path, "node-2")
         delete_and_compact(world)
@@ -215,13 +216,24 @@ def test_deletes_stay_if_the_backup_was_taken_before_the_upgrade(tmp_path):
 
 
 @pytest.mark.long
-def test_a_loss_beside_an_old_node_needs_consent(tmp_path):
-    with old_cluster_with_a_backup(tmp_path) as world:
-        admin = world.admin
+def test_deletes_stay_after_a_loss_beside_a_node_of_the_last_release(tmp_path):
+    with old_cluster_with_a_backup(LAST, tmp_path) as world:
         world.upgrade("meta", "node-2", *world.routers)
         lose(world, tmp_path, "node-2")
         delete_and_compact(world)
-        world.upgrade("node-1")
+        world.admin.restore_backup(tmp_path / "backups", lost=True, keyspace="shop")
+        assert [*contents(world, "shop")] == [b"stays"]
+
+
+@pytest.mark.long
+def test_a_loss_that_0_10_0_has_accepted_needs_consent(tmp_path, monkeypatch):
+    """It is the last release that forgets its deletes after a loss."""
+    accept_older_servers(monkeypatch)
+    with old_cluster_with_a_backup(V0_10_0, tmp_path) as world:
+        admin = world.admin
+        lose(world, tmp_path, "node-2")
+        delete_and_compact(world)
+        world.upgrade("meta", "node-1", *world.routers)
         with pytest.raises(InvalidArgument, match="--allow-deleted-keys"):
             admin.restore_backup(tmp_path / "backups", lost=True, keyspace="shop")
         assert contents(world, "shop").keys() <= {b"stays"}
@@ -257,16 +269,16 @@ def test_the_store_tools_keep_the_deletes(tmp_path, tool):
 
 @pytest.mark.long
 def test_old_servers_take_a_transaction_that_finds_nothing_to_delete(tmp_path):
-    with old_cluster_with_a_backup(tmp_path) as world, world.client(keyspace="shop", timeout=60) as db:
+    with old_cluster_with_a_backup(LAST, tmp_path) as world, world.client(keyspace="shop", timeout=60) as db:
         assert db.transact(lambda tx: (tx.pop("absent"), tx.delete_range(prefix="none:"))) == (None, 0)
         assert db.transact(lambda tx: (tx.pop("absent"), tx.delete_range(prefix="gone:"))) == (None, 12)
         assert [*contents(world, "shop")] == [b"stays"]
 
 
 @contextmanager
-def old_cluster_with_a_backup(directory):
+def old_cluster_with_a_backup(commit, directory):
     with closing(MixedCluster(directory, partition="hash", nodes=2, routers=1, config=CONFIG)) as world:
-        world.commit = V0_10_0  # the last release that forgets its deletes after a loss
+        world.commit = commit
         world.start()
         with Admin(world.addresses, timeout=60) as world.admin:
             create_half_on_each_node(world.admin, "shop")

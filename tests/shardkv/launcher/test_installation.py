@@ -58,8 +58,8 @@ def test_nothing_is_stopped_unless_it_would_restart_with_this_code(tmp_path):
             other.write_text(text)
             check_refused(world, LaunchError, message)
 
-        record(world, launcher_version="0.9.0")
-        check_refused(world, LaunchError, "0.9.0 has launched.*too old")
+        record(world, launcher_version="0.10.0")
+        check_refused(world, LaunchError, "0.10.0 has launched.*too old")
         world.kill("launcher")
         data = f"--data-dir={world.data_dir}"
         code, printed = forked_command("cluster", "up", "--detach", data)
