@@ -18,7 +18,6 @@
     services.py           installs, starts and removes its units
     up.py                 the steps in their order, and `host check`
     maintenance.py        `host restart`, `upgrade` and `remove`
-    other_accounts        whom a restart into this release would shut out
     optional/             `host service`: backups, `follow`, a standby and monitoring
     single_machine.py     `host restart` and `upgrade` for those services and a cluster of `cluster up`
     old_cluster.py        what `--adopt` keeps of a cluster of `cluster up`

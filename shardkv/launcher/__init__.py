@@ -9,7 +9,6 @@
     start_deadline                    how long to wait for a start
     running_cluster                   `cluster status`, `restart` and `down`, from another process
     installation                      what a restart would start, and the checks before one
-    other_accounts                    whom a restart into this release would shut out
     replacement, in_place             `cluster restart launcher`
     handover                          gives the processes to systemd, for `host up --adopt`
 

@@ -26,9 +26,9 @@ from shardkv.cli.options import (
     SECONDS,
     SecondsType,
     as_json,
-    confirm,
     expected_router_option,
     json_option,
+    needless_yes_option,
     router_address,
     router_options,
     selected_cluster,
@@ -37,7 +37,6 @@ from shardkv.cli.options import (
     size,
     wants_json,
     without_password,
-    yes_option,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.cli.wait_limit import TimeIsUp, time_left_s, with_wait_limit
@@ -52,7 +51,6 @@ lazy from shardkv.launcher.detached import run_detached, stay_detached
 lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
 lazy from shardkv.launcher.last_start import next_start, running_as_asked
 lazy from shardkv.launcher.lost_data import check_existing
-lazy from shardkv.launcher.other_accounts import shut_out_of
 lazy from shardkv.launcher.replacement import replace_launcher
 lazy from shardkv.launcher.running_cluster import (
     Restarted,
@@ -450,11 +448,9 @@ def _watched_routers(ctx: click.Context, router: str | None, data_dir: str | Non
 @expected_router_option
 @config_option
 @click.option("--timeout", type=SECONDS, default=60.0, help="Seconds to wait for each process to restart.")
-@yes_option
+@needless_yes_option
 @json_option()
-def restart(
-    *, name: str | None, rolling: bool, yes: bool, data_dir: str | None, config_file: str | None, timeout: float
-) -> None:
+def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_file: str | None, timeout: float) -> None:
     """Restart the process NAME of the cluster on this machine. It is killed if it hangs.
 
     --rolling restarts all of them one at a time: nodes, routers, then the metadata process. Calls wait, within their
@@ -483,9 +479,6 @@ def restart(
     the same code as the command, and that the file of `--config` is valid. It checks the release of each restarted
     node, router and metadata process.
 
-    If the running routers serve every account of the machine, and the restart would shut out accounts that are
-    connected to them or to the status page, the command names those, and asks first.
-
     # Replacing the launcher
 
     The launcher executes the installed version in its own process, and restarts no other process. So it keeps its pid,
@@ -507,9 +500,6 @@ def restart(
         )
     (config, layout), rows = _layout(data_dir, config_file), []
     grace_s = config.launcher.stop_grace_ms / 1000
-    has_port = name is None or name == "web" or name.startswith("router-")
-    if has_port and (question := shut_out_of(layout)):
-        confirm(question, yes=yes, declined="Nothing was restarted.")
     patient = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT
     with message_when_slow(f"Restarting {name or 'the cluster'} in {layout.directory} ..."):
         restarted: Iterable[Restarted]

@@ -17,7 +17,15 @@ from shardkv.cli.admin.host_service import service
 from shardkv.cli.admin.renewal import renew_certificates, secret
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
-from shardkv.cli.options import SecondsType, as_json, confirm, json_option, show, wants_json, yes_option
+from shardkv.cli.options import (
+    SecondsType,
+    as_json,
+    json_option,
+    needless_yes_option,
+    show,
+    wants_json,
+    yes_option,
+)
 from shardkv.cli.terminal import echo
 from shardkv.cli.wait_limit import with_wait_limit
 from shardkv.errors import LaunchError
@@ -26,7 +34,7 @@ from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host
 from shardkv.limits import SHARDS_MAX
 from shardkv.servers.server_command import combined
 lazy from shardkv.base.extras import require_extras
-lazy from shardkv.host import adoption, credentials, maintenance, other_accounts, single_machine
+lazy from shardkv.host import adoption, credentials, maintenance, single_machine
 lazy from shardkv.host import uninstall as uninstalling
 lazy from shardkv.host.capacity import Capacity
 lazy from shardkv.host.disks import mount_point, parse_directory
@@ -359,15 +367,15 @@ _wait_option = click.option(
 @_force_option
 @_wait_option
 @_skip_option
-@yes_option
+@needless_yes_option
 @json_option()
-def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) -> None:
+def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     """Restart all services of this machine, as soon as the cluster survives the loss of one. Run it as root.
 
     It returns when that is true again, so that you can move on to the next machine. Do not run it on two at once.
 
     That includes the services of `host service`. If they serve a cluster of `cluster up`, it restarts that too, one
-    process at a time, and replaces its launcher. If an upgrade would shut out connected accounts, it asks first.
+    process at a time, and replaces its launcher.
 
     \b
     Example:
@@ -383,7 +391,6 @@ def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) ->
     with system_errors():
         machine = _machine()
         if directories := _single_machine(overrides=force or bool(skipped)):
-            _confirm_restart(other_accounts.shut_out_of_clusters(directories), yes=yes)
             single_machine.restart(machine, directories, timeout)
             text = f"The cluster {'has' if machine.failures else 'and its services have'} restarted."
             show({"address": "", "changes": machine.changes}, text)
@@ -391,7 +398,6 @@ def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) ->
             return
         own = maintenance.own_record()
         maintenance.check_restart(machine, own, skipped)
-        _confirm_restart(other_accounts.shut_out_of_host(own), yes=yes)
         maintenance.restart(machine, own, timeout, force=force)
     show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
     _check_services(machine.failures)
@@ -401,14 +407,6 @@ def _check_services(failures: list[str]) -> None:
     """Raise LaunchError if services of `host service` have failed."""
     if failures:
         raise LaunchError(" ".join(failures), hint="All other steps were completed.")
-
-
-def _confirm_restart(question: str, *, yes: bool) -> None:
-    if question:
-        instead = "This release is installed, so `shardkv host restart --yes` finishes the upgrade."
-        confirm(
-            question, yes=yes, instead=instead, declined="Nothing was restarted. Finish with `shardkv host restart`."
-        )
 
 
 def _single_machine(*, overrides: bool) -> list[str]:

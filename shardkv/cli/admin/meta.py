@@ -86,7 +86,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     return 1 if report.missing or report.kept_is_unreadable else 0
 
 
-# A running launcher of 0.10.0 starts this command with its keys as they are, and a refusal is an outage.
+# Units start this command with their keys as they are, and the refusal of an ambiguous one would be an outage.
 @meta.command(context_settings={"default_map": {"escaped": False}})
 @click.option(
     "--store",
