@@ -14,7 +14,7 @@ from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
-from shardkv.wire.hot_keys import ANSWER_BYTES_MAX, SampleReply, SampleRequest, only_one_keyspace
+from shardkv.wire.hot_keys import ANSWER_BYTES_MAX, SampleReply, SampleRequest
 from shardkv.wire.messages import Op
 
 ANSWER_TIMEOUT_S = 3.0
@@ -55,8 +55,6 @@ class KeySampler:
             except ShardKVError as error:
                 joined.silent[node] = error.message
             else:
-                if request.keyspaces is not None and not reply.knows_keyspaces:
-                    joined.silent[node] = only_one_keyspace(request)
                 joined.loads += reply.loads
                 joined.conflicts += reply.conflicts
                 joined.seconds = max(joined.seconds, reply.seconds)

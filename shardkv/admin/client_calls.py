@@ -42,5 +42,5 @@ class ClientCalls:
         except UnknownOperation:
             raise UnknownOperation(
                 "The process at this address has no list of clients.",
-                hint="Connect to a router. If it runs 0.10.0, upgrade it first.",
+                hint="Connect to a router.",
             ) from None

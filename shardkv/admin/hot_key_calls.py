@@ -12,7 +12,7 @@ from shardkv.client.core.target import Target
 from shardkv.control.status.hot_keys import HotKeys, rank_loads, with_conflicts
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation
-from shardkv.wire.hot_keys import WINDOW_MS_MAX, KeySample, SampleReply, SampleRequest, only_one_keyspace
+from shardkv.wire.hot_keys import WINDOW_MS_MAX, KeySample, SampleReply, SampleRequest
 from shardkv.wire.messages import Op
 
 SECONDS_MAX = 3600
@@ -68,10 +68,6 @@ class HotKeyCalls:
                 on_progress(passed_s)
             request.window_ms = max(1, min(WINDOW_MS_MAX, round((seconds - passed_s) * 1000)))
             reply = self._sample_once(request)
-            for load in (*reply.loads, *reply.conflicts):
-                load.keyspace = load.keyspace or request.keyspace
-            if request.keyspaces is not None and not reply.knows_keyspaces:
-                silent["the router"] = only_one_keyspace(request)
             sample.offer((load.weight for load in reply.loads), reply.loads.__getitem__)
             conflicts.offer((load.weight for load in reply.conflicts), reply.conflicts.__getitem__)
             sampled_s += reply.seconds

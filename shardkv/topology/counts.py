@@ -21,14 +21,12 @@ def node_count(count: Count, shards: Sequence[ShardDocument]) -> tuple[Count, in
 
 def with_left(reply: CountReply, count: Count, shards: Sequence[ShardDocument]) -> CountReply:
     """Return a node's answer with the shards that are `left`, as a router has them. Raises RemoteProtocolError."""
-    covered = shards if reply.has_others else shards[:1]
-    starts = dict(reply.left) if reply.frontier is None else {shard.id: reply.frontier for shard in covered}
-    if not starts.keys() <= {shard.id for shard in covered}:
+    starts = dict(reply.left) if reply.frontier is None else {shard.id: reply.frontier for shard in shards}
+    if not starts.keys() <= {shard.id for shard in shards}:
         raise RemoteProtocolError("A node's count names a shard that it was not asked for.")
     for number, start in starts.items():
         check_progress(count.start, start, number)
-    left = [(shard.id, count.start) for shard in shards[len(covered) :]]
-    return CountReply(reply.count, None, [], [*left, *starts.items()])
+    return CountReply(reply.count, None, [], [*starts.items()])
 
 
 def added_up(replies: Sequence[CountReply]) -> CountReply:

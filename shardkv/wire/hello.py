@@ -103,7 +103,6 @@ class Identity:
         fields.setdefault("has_other_routers", self.has_other_routers)
         fields.setdefault("is_hurried", self.is_hurried)
         fields.setdefault("takes_extensions", self.takes_extensions)
-        fields.setdefault("resends", self.role == "router")
         fields.setdefault("lineage", self.lineage)
         fields.setdefault("release", __version__)
         if self.client_name is not None:

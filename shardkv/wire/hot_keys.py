@@ -46,7 +46,6 @@ class KeyLoad(Message):
     writes: float
     size: float
     keyspace: str = ""
-    """Empty from 0.10.0: that of the request."""
     is_range: bool = False
     """Whether these are the rows of counts and range deletes, which all start with `key`."""
 
@@ -75,14 +74,9 @@ class SampleReply(Message):
     conflicts: list[KeyLoad] = []
     """A separate sample, since conflicts are rare among the calls. Each counts as a write without bytes."""
     has_all_conflicts: bool = True
-    """Always true. Only 0.10.0 asks."""
+    """Always true."""
     knows_keyspaces: bool = False
-    """Whether the sender honors `keyspaces`. One of 0.10.0 has sampled only `keyspace`."""
-
-
-def only_one_keyspace(request: SampleRequest) -> str:
-    """Return what is missing from the reply of a server that ignores `keyspaces`."""
-    return f"It runs an earlier release, and has sampled only the keyspace {request.keyspace}."
+    """Always true: the sender honors `keyspaces`. 0.11.0 reads it."""
 
 
 class KeySample:

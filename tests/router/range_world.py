@@ -20,19 +20,29 @@ class Shards:
 
     def answer(self, node: Node, connection: ServerConnection, request: Request) -> None:
         assert isinstance(request, Call) and request.route is not None
-        counting, shard = request.op == Op.COUNT, shard_of(request.route)
-        asked = Count.decode(request.payload) if counting else DeleteRange.decode(request.payload)
+        shard = shard_of(request.route)
+        if request.op == Op.COUNT:
+            connection.reply(request.id, self._count(shard, Count.decode(request.payload)))
+            return
+        asked = DeleteRange.decode(request.payload)
+        assert asked.limit is None or asked.limit > 0
+        found, frontier = self._step(shard, asked, min(STEP, asked.limit or STEP))
+        self.keys[shard] = [key for key in self.keys[shard] if key not in found]
+        connection.reply(request.id, DeleteRangeReply(len(found), frontier))
+
+    def _count(self, first: int, asked: Count) -> CountReply:
+        steps = {shard: self._step(shard, asked, STEP) for shard in (first, *map(shard_of, asked.others))}
+        total = sum(len(found) for found, _ in steps.values())
+        if not asked.others:
+            return CountReply(total, steps[first][1])
+        left = [(shard, frontier) for shard, (_, frontier) in steps.items() if frontier is not None]
+        return CountReply(total, None, [], left, has_others=True)
+
+    def _step(self, shard: int, asked: Count | DeleteRange, most: int) -> tuple[list[bytes], bytes | None]:
+        """Return the first keys of the range in a shard, and where to continue."""
         self.asked.append(asked)
-        assert counting or asked.limit is None or asked.limit > 0
-        keys = self.keys[shard]
-        found = [key for key in keys if key >= asked.start and (asked.stop is None or key < asked.stop)]
-        most = STEP if counting or asked.limit is None else min(STEP, asked.limit)
-        frontier = found[most - 1] + b"\0" if len(found) > most else None
-        if counting:
-            connection.reply(request.id, CountReply(len(found[:most]), frontier))
-        else:
-            self.keys[shard] = [key for key in keys if key not in found[:most]]
-            connection.reply(request.id, DeleteRangeReply(len(found[:most]), frontier))
+        found = [key for key in self.keys[shard] if key >= asked.start and (asked.stop is None or key < asked.stop)]
+        return found[:most], found[most - 1] + b"\0" if len(found) > most else None
 
 
 def two_nodes(shards: Shards) -> tuple[Node, Node]:

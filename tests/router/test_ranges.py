@@ -56,7 +56,7 @@ async def test_a_long_count_says_how_far_it_came(partition, answer_ms, monkeypat
             asked = Count(b"", None, so_far=told[-1], answer_ms=answer_ms)
             told.append(await world.ranges.count(world.view, asked, world.loop.time() + 5, lambda: False))
         assert told[-1].count == 13
-        assert len(told) > 5
+        assert len(told) > (3 if partition == "hash" else 5)  # a node of a hash keyspace takes a step in all its shards
         assert len(shards.asked) == 9  # nothing was counted twice
 
         overtaken = CountReply(99, None, [], [(77, b"x")])  # shard 77 was split since

@@ -22,7 +22,7 @@ from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
 from shardkv.wire.checks import DROP_BOUND_BYTES_MAX
 from shardkv.wire.frames import route_of, shard_of
-from shardkv.wire.messages import UNDERLAYS, DeleteRangeReply, MetaTxn
+from shardkv.wire.messages import DeleteRangeReply, MetaTxn
 from shardkv.wire.spans import Span, overlap
 from shardkv_node.engine.writes.history_rows import RANGES, RecordedRanges
 from shardkv_node.runtime.node_context import NodeContext
@@ -136,7 +136,7 @@ class Clears:
         is_busy = shard.change or shard.successor or shard.doubt or shard.dropped or shard.restoring
         is_busy = is_busy or shard.keyspace in topology.repartitions
         is_too_long = max(len(bound or b"") for bound in clear.keys) > DROP_BOUND_BYTES_MAX
-        return None if is_busy or is_too_long or topology.lacking(UNDERLAYS) or self._obstacle(clear) else shard
+        return None if is_busy or is_too_long or self._obstacle(clear) else shard
 
     def _obstacle(self, clear: _Clear) -> str:
         """Return why the keys must not be dropped; empty if they may."""

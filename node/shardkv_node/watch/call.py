@@ -366,8 +366,8 @@ class WatchCall:
     def _answer(self, found: _WatchRound) -> None:
         self._pages += [WatchPage(each.part, [each.part]) for each in self._places if each.part.position != each.since]
         draft = self._draft
-        now_ms, renews = self._shared.context.store.time_ms(), self._shared.histories.knows_open_ranges()
-        draft.content = WatchAnswer(self._pages, [], found.problems, now_ms, renews=renews)
+        now_ms = self._shared.context.store.time_ms()
+        draft.content = WatchAnswer(self._pages, [], found.problems, now_ms, renews=True)
         draft.needs_sync = draft.needs_sync and bool(self._pages)
         self.end()
         self._shared.replies.submit(draft)

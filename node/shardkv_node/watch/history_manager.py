@@ -11,7 +11,7 @@ from math import inf
 from shardkv.errors import DiskFull, ShardKVError, ShardUnavailable
 from shardkv.transport.loop import tick_of
 from shardkv.wire.history import LimitHistory
-from shardkv.wire.messages import OPEN_RANGES, SKIP_ROWS, Op
+from shardkv.wire.messages import SKIP_ROWS, Op
 from shardkv_node.engine.writes.history import History, HistoryEffects
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
@@ -46,8 +46,6 @@ class HistoryManager:
         self._disk = context.disk
         self.sizes = HistorySizes(store, context.disk)
         self._limiter = HistoryRateLimiter()
-        self._open_ranges_known = (-1, False)
-        """The revision of a view, and whether all its processes know open ranges."""
         self._started_ms = store.time_ms()
         self._timer = self._check_later(IDLE_CHECK_INTERVAL_S)
         self._asked: dict[int, int] = {}
@@ -76,7 +74,7 @@ class HistoryManager:
     def _keep(self, history: History) -> HistoryMaintainer:
         self._recorder.recorded[history.tablet.number] = history
         io = HistoryIO(self._store, self._committer, self._limiter, history, self._disk)
-        holds, open_ranges = RetentionHolds(history), OpenRanges(history, self.knows_open_ranges)
+        holds, open_ranges = RetentionHolds(history), OpenRanges(history)
         shedding = Shedding(io, self._knows_skip_rows)
         maintainer = self.by_tablet[history.tablet.number] = HistoryMaintainer(
             io, holds, open_ranges, shedding, self._retire
@@ -86,12 +84,6 @@ class HistoryManager:
             self._timer.cancel()
             self._timer = self._check_later(CHECK_INTERVAL_S)
         return maintainer
-
-    def knows_open_ranges(self) -> bool:
-        topology = self._views.newest
-        if topology.revision != self._open_ranges_known[0]:  # each answer asks
-            self._open_ranges_known = topology.revision, not topology.lacking(OPEN_RANGES)
-        return self._open_ranges_known[1]
 
     def _knows_skip_rows(self) -> bool:
         return not self._views.newest.lacking(SKIP_ROWS)

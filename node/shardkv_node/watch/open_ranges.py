@@ -6,7 +6,7 @@ Invariant: a range is recorded for twice its `keep` after its last use. A mainta
 after a failover, takes the time at which it first sees the range. So to forget a use only keeps more.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
 
@@ -20,11 +20,10 @@ UNUSED_MS_MAX = 2 * WAIT_MS_MAX
 
 
 class OpenRanges:
-    """`are_known`: returns whether all processes know open ranges. An earlier primary would never close one."""
+    """The uses of the ranges of one history."""
 
-    def __init__(self, history: History, are_known: Callable[[], bool]) -> None:
+    def __init__(self, history: History) -> None:
         self._history = history
-        self._are_known = are_known
         self._used_ms: dict[RangeName, int] = {}
         self._closing: set[RangeName] = set()
 
@@ -39,7 +38,7 @@ class OpenRanges:
     def next_end_ms(self, name: RangeName, now_ms: int) -> int:
         """Return the end to store for a range. Most watches are brief, so only an extension opens it."""
         is_extension = self._history.ranges().keeps(name[:2], name[2], 0)
-        return OPEN if is_extension and self._are_known() else now_ms + 2 * name[2]
+        return OPEN if is_extension else now_ms + 2 * name[2]
 
     def on_added(self, names: Iterable[RangeName], now_ms: int) -> None:
         """Call it after a write that added ranges. These, and others, may have been united with their neighbors."""

@@ -1,6 +1,6 @@
 """The records with which a promoted standby tells its source to stop, in format 1.
 
-    promoted/<source>                    the newest record; all that a source of 0.8.0 reads
+    promoted/<source>                    the newest record, which sources poll to avoid a listing
     promoted/<source>.<key>              the record of one promotion
     promoted/<source>.<key>.withdrawn    the same record, once that promotion is withdrawn
     record = "shardkv-promoted 1\\n" `PromotionRecord` as JSON, with bytes in base64

@@ -34,7 +34,7 @@ RENEW_INTERVAL_S = 10.0
 SIDE_RENEWALS_MAX = 360
 """An hour of renewals."""
 UNRENEWED_LEASE_S = 86_400.0
-"""For the lock of version 0.2.0, which does not renew it, and for one that cannot be decoded."""
+"""For a lock that cannot be decoded, or whose holder does not renew it."""
 POLL_INTERVAL_S = 1.0
 RELEASE_PATIENCE_S = 5.0
 """How long a command that has failed or was interrupted tries to free its lease."""

@@ -15,7 +15,6 @@ from shardkv.backup.restoring.saved_keys import has_saved_keys, load_other_keys,
 from shardkv.backup.restoring.size_limits import SizeWarnings, limit_of, saved_size
 from shardkv.backup.restoring.targets import OpenChoice, RestoreTarget
 from shardkv.backup.results import Progress, Restored
-from shardkv.control.commands.losses import require_underlays
 from shardkv.errors import InvalidArgument
 from shardkv.key_owners import check_restore
 from shardkv.layers.owners import KeyOwner
@@ -115,7 +114,6 @@ class PartialRestore:
 
     def _put_back_lost(self, topology: Topology, targets: list[RestoreTarget]) -> Restored:
         prefix = self.request.prefix or b""
-        require_underlays(topology)
         self._require_kept_deletes(targets)
         self.source.announce(topology, targets)
         self.source.load_changes(targets)

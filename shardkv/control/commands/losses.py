@@ -16,9 +16,9 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import has_user_data
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import Loss, Underlay
-from shardkv.topology.remedies import Advice, Step, advice, refusal
+from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
-from shardkv.wire.messages import UNDERLAYS, MetaTxn
+from shardkv.wire.messages import MetaTxn
 from shardkv.wire.spans import overlap
 
 
@@ -64,18 +64,10 @@ def forget_loss(
     return builder.txn(), {"more": False}
 
 
-def require_underlays(topology: Topology) -> None:
-    """Raise InvalidArgument unless all processes can put back lost keys."""
-    if names := topology.lacking(UNDERLAYS):
-        problem = f"These processes run a version that cannot put back lost keys as files: {', '.join(names)}."
-        raise refusal(InvalidArgument, problem, Step("upgrade", names), ", or remove those that are lost.")
-
-
 def underlay(cluster: ClusterState, *, shard: int, change: str, underlay: Underlay) -> tuple[MetaTxn, dict[str, Any]]:
     """Start to put saved rows under a shard. The reply has the id of its `child`; 0: the shard is not ready for it."""
     cluster.require_current()
     topology = cluster.topology
-    require_underlays(topology)
     builder, found = MetaTxnBuilder(topology), topology.shards.get(shard)
     if not (change.isascii() and change.isalnum() and underlay.terms and underlay.versions):
         raise InvalidArgument("An underlay needs an id of letters and digits, terms and versions.")

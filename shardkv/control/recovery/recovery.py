@@ -20,7 +20,7 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, ShardDocument
 from shardkv.topology.remedies import Step, node_addition, refusal
-from shardkv.wire.messages import UNDERLAYS, MetaTxn
+from shardkv.wire.messages import MetaTxn
 
 
 class Recovered(msgspec.Struct, frozen=True):
@@ -109,11 +109,11 @@ def _continued(
 ) -> list[tuple[ShardDocument, survivors.Remains]]:
     """Raises InvalidArgument if the best remaining copy of a shard is not known, or no node runs."""
     surveys = {each: survey_of(cluster, for_doubts=each) for each in (False, True)}
-    found, keeps_deletes = [], not cluster.topology.lacking(UNDERLAYS)
+    found = []
     for shard in shards:
         if shard.doubt is None:
             _check_reported(cluster, shard, lost)
-        after = survivors.after_loss(shard, surveys[shard.doubt is not None], term, keeps_deletes=keeps_deletes)
+        after = survivors.after_loss(shard, surveys[shard.doubt is not None], term)
         if after is None:
             raise refusal(
                 InvalidArgument, f"No running node can take shard {shard.id}.", node_addition(cluster.topology), "."

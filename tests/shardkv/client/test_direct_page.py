@@ -99,10 +99,8 @@ def test_a_router_merges_other_pages(call, routes):
     [
         (CountReply(5, b"k", has_others=True), [(1, b"k"), (3, b"k")]),
         (CountReply(5, None, [], [(3, b"k")], has_others=True), [(3, b"k")]),
-        (CountReply(5, None), [(3, b"a")]),
-        (CountReply(5, b"k"), [(3, b"a"), (1, b"k")]),
     ],
-    ids=["merged", "shard by shard", "node of 0.10.0", "both"],
+    ids=["merged", "shard by shard"],
 )
 def test_a_router_counts_what_the_nodes_have_left(first, left):
     call = CountCall(b"a", None, partial=False)

@@ -219,11 +219,6 @@ WATCH_REMOVALS = {
     "W34/open": (IDLE, NOT_FREE, (OpenRanges.next_end_ms, "if is_extension", "if False")),
     "W34/close": (OPEN, UNWATCHED, (HistoryMaintainer._keep_up, "close=closed", "close=()")),
     "W34/narrow": (OPEN, UNWATCHED, (history_rows.RecordedRanges.keeping, "(may_share_open or", "(True or")),
-    "W34/older": (
-        "ranges_stay_closed_beside_an_older_process",
-        "An older primary",
-        (OpenRanges.next_end_ms, " and self._are_known()", ""),
-    ),
     "W35/calls": (IDLE, NOT_FREE, (WatchPlan._wait_ms, "if group.renews", "if False")),
     "W35/renew": (OPEN, EXPIRED, (WatchCall._renew, "maintainer.record(self._request, now_ms)", "pass")),
     "W36/node": (ONCE, TOO_MUCH, (copies.counted_once, "size * largest[chain] // totals[chain]", "size")),

@@ -4,7 +4,6 @@ import asyncio
 from collections import Counter
 
 from shardkv import AsyncClient, Client
-from shardkv.topology.view import Topology
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.watch import history_manager
 from shardkv_node.watch.history_io import HistoryIO
@@ -94,17 +93,4 @@ def open_range_outlives_its_primary_and_ends_after_its_last_use():
     expect(ranges == [b"a"], f"A range is recorded without a watch, or is not for one: {ranges}.")
     db.put("a", "event")
     expect(narrow.read() == [("put", b"a")], "A watcher got a gap.")
-    return story
-
-
-def ranges_stay_closed_beside_an_older_process():
-    Topology.lacking = lambda self, feature: ["node-2"]
-    story, db, _ = _story(nodes=1, replicas=1, shards=1)
-    watched = Watched(story, keep=10)
-    watched.read(30)
-    (maintainer,) = story.cluster.machines["node-1"].process._watches.histories.by_tablet.values()
-    is_open = any(entry[3] == history_rows.OPEN for entry in maintainer.history.ranges().entries)
-    expect(not is_open, "An older primary would never end this range.")
-    db.put("a", "event")
-    expect(watched.read() == [("put", b"a")], "A watcher got a gap.")
     return story
