@@ -89,6 +89,8 @@ TASKS = {
 }
 """By heading of `shardkv --help`: the location of each command, as `module:function`, and its line there."""
 COMMANDS = {name: entry for commands in TASKS.values() for name, entry in commands.items()}
+HIDDEN = {"hand-over": "shardkv.cli.admin.hidden:hand_over", "helm-hook": "shardkv.cli.admin.hidden:helm_hook"}
+"""The locations of the commands that are neither listed nor completed."""
 SUGGESTIONS = {
     "set": "put",
     "up": "cluster up",
@@ -123,12 +125,13 @@ class LazyGroup(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in COMMANDS:
+        location = COMMANDS[cmd_name][0] if cmd_name in COMMANDS else HIDDEN.get(cmd_name)
+        if location is None:
             return None
         if self.owns_process and cmd_name in BRIEF:
             sys.set_lazy_imports_filter(_may_be_lazy)
             sys.set_lazy_imports("all")
-        module, _, name = COMMANDS[cmd_name][0].partition(":")
+        module, _, name = location.partition(":")
         command: click.Command = getattr(import_module(module), name)
         return command
 

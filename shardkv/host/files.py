@@ -83,7 +83,7 @@ SupplementaryGroups={layout.USER}
 ReadWritePaths={{paths}}"""
 _IN_OLD_DIRECTORY = """
 WorkingDirectory={directory}
-ExecStartPre={python} -P -m shardkv.launcher.handover {name}"""
+ExecStartPre={python} -P -m shardkv hand-over {name}"""
 
 
 def configuration(host: HostRecord) -> str:

@@ -1,6 +1,6 @@
 """The jobs that the Helm chart runs before and after an upgrade, which may change the number of pods and nodes.
 
-python -m shardkv.host.helm_hooks STEP RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
+shardkv helm-hook STEP RELEASE FIRST_POD PODS ROUTERS NODES_PER_POD
 
 The steps `check` and `finish` run before and after it. `leases-on` or `leases-off` applies the value `readLeases`,
 and `gather-on` or `gather-off` the value `gatherPrimaries`.
@@ -114,5 +114,5 @@ def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: 
     return EXIT_OK
 
 
-if __name__ == "__main__":
+if __name__ == "__main__":  # the chart of 0.11.0 starts this module by name
     sys.exit(guarded(lambda: main(sys.argv[1], sys.argv[2], *map(int, sys.argv[3:]))))

@@ -1,6 +1,6 @@
 """Takes the processes of a cluster from its launcher, for `host up --adopt`. The launcher exits after the last one.
 
-    python -m shardkv.launcher.handover NAME     in the data directory
+    shardkv hand-over NAME     in the data directory
 
 A unit runs this before it starts its own process. So a process that was stopped also starts again if the command that
 started the unit is killed.
@@ -59,6 +59,10 @@ def stop(layout: ClusterPaths, names: Collection[str]) -> None:
     stop_in_order([(record, process) for record in records if (process := take_over(record, layout))], STOP_GRACE_S)
 
 
-if __name__ == "__main__":
-    release(ClusterPaths("."), sys.argv[1:])
-    stop(ClusterPaths("."), sys.argv[1:])
+def main(names: Collection[str]) -> None:
+    release(ClusterPaths("."), names)
+    stop(ClusterPaths("."), names)
+
+
+if __name__ == "__main__":  # the units of 0.11.0 start this module by name
+    main(sys.argv[1:])

@@ -38,13 +38,14 @@ def test_a_switch_means_the_same_as_a_string(name, sign):
 @needs("helm")
 @pytest.mark.long
 @pytest.mark.parametrize(("key", "code"), [("redis", 0), ("wire_v1", 2)])
-def test_a_job_checks_the_configuration_before_an_upgrade(key, code):
+@pytest.mark.parametrize("program", ["shardkv helm-hook", "shardkv.host.helm_hooks"], ids=["today", "chart of 0.11.0"])
+def test_a_job_checks_the_configuration_before_an_upgrade(key, code, program):
     assert "kv-config" not in render().stdout
     documents = render("--set", f"config=[router]\n{key} = true").stdout.split("\n---")
     [job] = [document for document in documents if "name: kv-config\n" in document]
-    assert "helm.sh/hook: pre-upgrade\n" in job
+    assert "helm.sh/hook: pre-upgrade\n" in job and "command: [shardkv, helm-hook, config, " in job
     variables = {CONFIG_VARIABLE: json.loads(re.search(rf"{CONFIG_VARIABLE}\s+value: (.*)", job)[1])}
-    command = [sys.executable, "-m", "shardkv.host.helm_hooks", "config", "kv", "0", "3", "2", "1"]
+    command = [sys.executable, "-m", *program.split(), "config", "kv", "0", "3", "2", "1"]
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
     assert (done.returncode, key in done.stderr) == (code, bool(code)), done.stderr
 
@@ -82,5 +83,5 @@ def test_a_job_applies_a_setting_only_if_it_is_set(name, step):
     for value, steps in {"true": [f"{step}-on"], "False": [f"{step}-off"], "null": [], "": []}.items():
         rendered = render("--set", f"{name}={value}")
         assert rendered.returncode == 0, rendered.stderr
-        assert re.findall(r"helm_hooks, (\w+-o\w+)", rendered.stdout) == steps
+        assert re.findall(r"helm-hook, (\w+-o\w+)", rendered.stdout) == steps
     assert f"{name} must be true or false" in render("--set", f"{name}=500").stderr

@@ -15,6 +15,7 @@
     users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
     host_rebuild, host_service     `host rebuild-metadata` and `host service`
     renewal                        the commands that replace the secret and certificates
+    hidden                         those that only systemd units and the Helm chart run
 
 `shardkv.cli` says how to change a command. What it does in the cluster belongs in `shardkv.control.commands`.
 """

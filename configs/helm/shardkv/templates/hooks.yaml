@@ -41,7 +41,7 @@ spec:
       {{- include "shardkv.pod" $ | nindent 6 }}
       containers:
         - name: {{ $step }}
-          command: [python, -m, shardkv.host.helm_hooks, {{ $step }}, {{ $.Release.Name | quote }}]
+          command: [shardkv, helm-hook, {{ $step }}, {{ $.Release.Name | quote }}]
           args: ["{{ int $nodes.first }}", "{{ int $nodes.count }}", "{{ int $.Values.routers.count }}", "{{ $perPod }}"]
           env:
             {{- include "shardkv.ownerVariables" $ | nindent 12 }}
