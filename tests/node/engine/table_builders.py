@@ -15,6 +15,7 @@ from shardkv_node.engine.compaction.picker import Levels
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.rows.columns import DELETE, PUT, Columns, collapse, pack_u64
+from shardkv_node.engine.rows.source import CHUNK_BYTES, CHUNK_ROWS, CutColumns, RangeSource
 from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import CODEC_LZ4, Compressor
 from shardkv_node.engine.tables.block_cache import BlockCache
@@ -124,9 +125,23 @@ WRITERS = {1: write_table_1, 2: write_table}
 """By format."""
 
 
+def chunks_of(source: RangeSource, start: bytes, stop: bytes | None, *, reverse: bool) -> Iterator[Columns]:
+    """Yield a range as `chunks` does, or in descending chunks from the reads of a reverse scan."""
+    if not reverse:
+        yield from source.chunks(start, stop)
+        return
+    while True:
+        parts, stop = source.read(start, stop, reverse=True, rows=CHUNK_ROWS, bytes_max=CHUNK_BYTES)
+        for columns, low, high in reversed(parts):
+            is_cut = isinstance(columns, CutColumns)
+            yield from reversed([*columns.whole(low, high)]) if is_cut else [columns.slice(low, high)]
+        if stop is None:
+            return
+
+
 def read_all(table: SSTable, *, reverse: bool = False) -> dict[bytes, bytes | None]:
     """Every row of the table by a scan, in the order of the chunks (rows ascend inside a chunk)."""
-    return {key: value for chunk in table.chunks(b"", None, reverse=reverse) for key, value in rows_of(chunk)}
+    return {key: value for chunk in chunks_of(table, b"", None, reverse=reverse) for key, value in rows_of(chunk)}
 
 
 def rows_of(columns: Columns) -> Iterator[tuple[bytes, bytes | None]]:

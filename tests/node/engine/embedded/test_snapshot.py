@@ -138,7 +138,7 @@ def test_views_of_a_memtable_hold_what_it_held(steps: list[bytes | str | int], o
         for view, rows in views:
             cells = {key: view.get(key) for key in (b"a", b"b", b"c", b"d")}
             assert {key: cell_value(cell, lambda: 0) for key, cell in cells.items() if cell is not None} == rows
-            chunks = list(view.chunks(b"", None, reverse=False))
+            chunks = list(view.chunks(b"", None))
             assert [key for chunk in chunks for key in chunk.keys] == sorted(rows)
             assert [value for chunk in chunks for value in chunk.values] == [rows[key] for key in sorted(rows)]
     for view, _ in views:

@@ -14,6 +14,7 @@ from shardkv_node.engine.memtable.memtable import Memtable, MemtableReleaser
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
 from shardkv_node.engine.rows.source import CHUNK_ROWS
 from tests.cases import examples
+from tests.node.engine.table_builders import chunks_of
 
 KEYS = st.binary(min_size=1, max_size=3)
 
@@ -60,10 +61,10 @@ def compare_with_a_dict(
         memtable.apply([key for key, _ in batch], kinds, version, [value or b"" for _, value in batch])
         model.update({key: (kind, version, value or b"") for (key, value), kind in zip(batch, kinds, strict=True)})
         if version in scans:
-            list(memtable.chunks(b"", None, reverse=False))
+            list(memtable.chunks(b"", None))
     expected = [(key, *row) for key, row in sorted(model.items()) if key >= start and (stop is None or key < stop)]
-    assert rows(memtable.chunks(start, stop, reverse=False)) == expected
-    assert sorted(rows(memtable.chunks(start, stop, reverse=True))) == expected
+    assert rows(memtable.chunks(start, stop)) == expected
+    assert sorted(rows(chunks_of(memtable, start, stop, reverse=True))) == expected
     assert len(memtable) == len(model)
     for key, (kind, version, value) in model.items():
         cell = memtable.get(key) or b""
@@ -85,10 +86,10 @@ def test_many_chunks_come_in_order_both_ways(ordered: bool) -> None:
         part = keys[low : low + 1000]
         memtable.apply(part, PUT, low + 1, part)
         if low == 5000:
-            list(memtable.chunks(b"", None, reverse=False))
-    forward = [chunk.keys for chunk in memtable.chunks(b"", None, reverse=False)]
+            list(memtable.chunks(b"", None))
+    forward = [chunk.keys for chunk in memtable.chunks(b"", None)]
     assert [key for chunk in forward for key in chunk] == sorted(keys)
-    backward = [chunk.keys for chunk in memtable.chunks(b"", None, reverse=True)]
+    backward = [chunk.keys for chunk in chunks_of(memtable, b"", None, reverse=True)]
     assert [key for chunk in backward for key in reversed(chunk)] == sorted(keys, reverse=True)
 
 
@@ -118,7 +119,7 @@ def test_cells_carry_kind_version_value_and_expiry() -> None:
     values = {key: cell_value(cell, lambda: 0) for key, cell in cells.items() if cell is not None}
     assert values == {b"put": b"v", b"gone": None, b"twice": b"new", b"brief": b"soon"}
     assert cell_version(cells[b"put"] or b"") == 1 << 40 | 5
-    (chunk,) = memtable.chunks(b"", None, reverse=False)
+    (chunk,) = memtable.chunks(b"", None)
     assert [chunk.expiry(n) for n in range(len(chunk))] == [1234, 0, 0, 0]
     assert chunk.values == [b"soon", b"", b"v", b"new"]
 

@@ -27,6 +27,7 @@ from tests.cases import combinations, examples
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import (
     WRITERS,
+    chunks_of,
     columns_of,
     open_table,
     options,
@@ -109,12 +110,12 @@ def test_a_bounded_scan_reads_only_its_range(reverse: bool) -> None:
     assert len(table._offsets) > 3, "the test wants several partitions"
     for low, high in [(0, 1), (500, 501), (777, 9_999), (19_999, 20_000), (5, 5)]:
         start, stop = b"key%06d" % low, b"key%06d" % high
-        chunks = list(table.chunks(start, stop, reverse=reverse))
+        chunks = list(chunks_of(table, start, stop, reverse=reverse))
         got = [row for chunk in (reversed(chunks) if reverse else chunks) for row in rows_of(chunk)]
         assert got == sorted((k, v) for k, v in rows.items() if start <= k < stop)
     before = vfs.operations
     cold = SSTable.open(vfs, PATH, table.meta, BlockCache(1 << 20))
-    list(cold.chunks(b"key000500", b"key000501", reverse=reverse))
+    list(chunks_of(cold, b"key000500", b"key000501", reverse=reverse))
     assert vfs.operations - before <= 6, "open, tail, index part, partition, at most two blocks"
 
 
@@ -147,7 +148,7 @@ def test_a_job_reads_each_partition_block_once(reverse: bool, monkeypatch: pytes
     monkeypatch.setattr(
         SSTableIndex, "read", lambda self, number: numbers.append(number) or read_partition(self, number)
     )
-    chunks = list(table.chunks(b"", None, reverse=reverse))
+    chunks = list(chunks_of(table, b"", None, reverse=reverse))
     assert len(chunks) > 2 * len(numbers) > 2
     assert sorted(numbers) == list(range(len(table.partition_ends())))
 
@@ -282,7 +283,7 @@ def test_a_table_ends_at_its_largest_size_however_many_rows_are_added_at_once() 
     assert max(meta.size for meta in metas) < 15_000
     assert min(meta.size for meta in metas[:-1]) > 10_000
     run = SortedRun([open_table(vfs, f"/{meta.file_name}", meta) for meta in metas])
-    assert [key for chunk in run.chunks(b"", None, reverse=False) for key in chunk.keys] == list(rows)
+    assert [key for chunk in run.chunks(b"", None) for key in chunk.keys] == list(rows)
 
 
 @pytest.mark.parametrize(("value_bytes", "block_rows"), [(24, 32), (200, 8), (500, 4), (1000, 2), (5000, 1)])
@@ -394,8 +395,8 @@ def test_a_sorted_run_is_one_source(keys: set[int], bounds: tuple[int, int]) -> 
     run = SortedRun(tables)
     start, stop = b"%04d" % bounds[0], b"%04d" % bounds[1]
     wanted = [key for key in ordered if start <= key < stop]
-    assert [key for chunk in run.chunks(start, stop, reverse=False) for key in chunk.keys] == wanted
-    backwards = [key for chunk in run.chunks(start, stop, reverse=True) for key in chunk.keys[::-1]]
+    assert [key for chunk in run.chunks(start, stop) for key in chunk.keys] == wanted
+    backwards = [key for chunk in chunks_of(run, start, stop, reverse=True) for key in chunk.keys[::-1]]
     assert backwards == wanted[::-1]
     for n in range(0, 201, 5):
         assert (TableLookup([run]).find(b"%04d" % n) is not None) == (n in keys)
