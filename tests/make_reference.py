@@ -10,6 +10,7 @@ import functools
 import importlib
 import inspect
 import re
+import sys
 import textwrap
 from annotationlib import Format, get_annotations
 from collections import Counter
@@ -23,6 +24,7 @@ import msgspec
 import shardkv.admin
 import shardkv.backup
 from shardkv.cli.main import TASKS, cli
+from shardkv.public import defining_module
 from shardkv.pytest_plugin import ShardkvCluster
 from shardkv.servers.web import metric_help
 
@@ -282,13 +284,18 @@ def parsed(file):
     return ast.parse(Path(file).read_text(encoding="utf-8"))
 
 
+def module_of(thing):
+    """Return the module with the source of a class or function."""
+    return sys.modules[defining_module(thing)]
+
+
 def statements(kind):
     """Return the body of a class and of its bases. Only the source has the docstrings of fields."""
     return [
         statement
         for base in kind.__mro__
         if base.__module__.startswith("shardkv")
-        for node in parsed(inspect.getfile(base)).body
+        for node in parsed(module_of(base).__file__).body
         if isinstance(node, ast.ClassDef) and node.name == base.__name__
         for statement in node.body
     ]
@@ -330,7 +337,7 @@ def fields(kind):
             continue
         if not name.startswith("_"):
             shown = ast.unparse(annotation)
-            if get_origin(alias := getattr(inspect.getmodule(kind), shown, None)) is Literal:
+            if get_origin(alias := getattr(module_of(kind), shown, None)) is Literal:
                 shown = repr(alias).removeprefix("typing.")
             for alias, plain in FIELD_TYPES.items():
                 shown = shown.replace(alias, plain)
@@ -369,7 +376,7 @@ def result_types():
     kinds = list(kinds - {shardkv.admin.Admin, shardkv.admin.Settings})
     for kind in kinds:
         for name in re.findall(r"\w+", " ".join(annotation for _, annotation, _ in fields(kind))):
-            inner = getattr(inspect.getmodule(kind), name, None)
+            inner = getattr(module_of(kind), name, None)
             if hasattr(inner, "__struct_fields__") and inner not in kinds:
                 kinds.append(inner)
     return sorted((kind.__name__, kind) for kind in kinds)
@@ -379,7 +386,7 @@ def admin():
     kind = shardkv.admin.Admin
     defined = (node.name for node in statements(kind) if isinstance(node, ast.FunctionDef))
     methods = {name: getattr(kind, name) for name in defined if not name.startswith("_")}
-    yield from ("# Admin", NOTICE, *paragraphs(inspect.getmodule(kind).__doc__))
+    yield from ("# Admin", NOTICE, *paragraphs(module_of(kind).__doc__))
     yield from (signature("Admin", kind.__init__), *paragraphs(kind.__doc__))
     yield from ("## Methods", " ".join(link(name, f"admin{name}") for name in methods))
     for name, method in methods.items():
@@ -434,7 +441,7 @@ def api_names(package):
     first = API_PAGES[package][2]
     names = list(first)
     for name in shardkv.__all__:
-        home = "tables" if name.endswith("TableClient") else getattr(shardkv, name).__module__.split(".")[1]
+        home = "tables" if name.endswith("TableClient") else module_of(getattr(shardkv, name)).__name__.split(".")[1]
         is_here = home == package or (package == "client" and home not in {*API_PAGES, "errors", "admin"})
         if is_here and name not in first and not name.startswith("Async"):
             names.append(name)

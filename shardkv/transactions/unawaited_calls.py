@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.contexts import LazyScan
+from shardkv.public import defining_module
 from shardkv.transactions.attempt import Attempt
 
 OBJECTS_MAX = 10_000
@@ -166,6 +167,6 @@ def _parts_of(thing: object) -> list[object]:
         return [thing.__func__, thing.__self__, *getattr(thing.__self__, "__dict__", {}).values()]
     if isinstance(thing, _FOLLOWED):
         return gc.get_referents(thing)
-    if str(type(thing).__module__).startswith(_LAYERS):
+    if str(defining_module(type(thing))).startswith(_LAYERS):
         return [getattr(thing, "_tx", None), getattr(thing, "_reader", None)]
     return []

@@ -34,7 +34,7 @@ import redis
 from click.testing import CliRunner
 
 import shardkv
-from shardkv import AsyncClient, Client, WriteBatch, errors, pytest_plugin
+from shardkv import AsyncClient, Client, errors, pytest_plugin
 from shardkv.cli import main
 from shardkv.wire import frames, messages
 from shardkv_node.engine import Engine
@@ -64,8 +64,8 @@ PROGRAMS = (
     "shardkv_router.protocols.redis.scripts.worker",
 )
 """Targets of `python -m`. During an upgrade, the processes of the old release start those of the new one."""
-PICKLED = (errors.ShardKVError, WriteBatch)
-"""A pickle names the module of its class."""
+PICKLED = ("shardkv.errors.ShardKVError", "shardkv.write_batch.WriteBatch")
+"""The pickles of 0.11.0 and older name the module that defines a class."""
 INTERNAL_VARIABLES = ("SHARDKV_STOP_WITH_PARENT", "SHARDKV_PROBE_SETUP", "SHARDKV_NEW_CONFIG")
 KEY_COMMANDS = (
     "put a 1; get a; exists a; incr a; expire a 100; ttl a; persist a; batch b 2 c 3; scan; count; "
@@ -309,7 +309,7 @@ def _modules():
         facts = _python(f"python {name}", getattr(sys.modules[owner.scan.__module__], name))
         yield from (fact for fact in facts if ".__init__" not in fact)
     yield from (f"program {module}" for module in PROGRAMS if importlib.util.find_spec(module))
-    yield from (f"pickle {kind.__module__}.{kind.__name__}" for kind in PICKLED)
+    yield from (f"pickle {path}" for path in PICKLED if pkgutil.resolve_name(path))
     yield f"script {main.main.__module__}:main"
 
 

@@ -1,23 +1,39 @@
-"""What a release has pickled loads in every later one. A pickle names the module of its class, so that cannot move."""
+"""What a release has pickled loads in every later one. A module that a pickle names cannot move."""
 
 import base64
+import inspect
+import io
 import json
 import pickle
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from shardkv import __version__
 from shardkv_node.engine import Engine
 from tests.releases import make_pickles
+from tests.worlds.releases import LAST, LAST_VERSION, release
 
 GOLDEN = Path(__file__).with_name("golden")
 RELEASES = sorted(path.name.removesuffix(".pickles.json") for path in GOLDEN.glob("*.pickles.json"))
 
 BEFORE_THE_MOVE = {"0.3.0", "84aae8c", "a31cc32d", "c7a054f"}
 """The modules of events, partial results and most results of `Admin` have had their names since 0.4.0."""
+PACKAGES = (*make_pickles.PACKAGES, "shardkv.contrib.arrow", "shardkv_node.engine")
+
+LOAD_ALL = """
+import base64, json, pickle, sys
+sys.path.append(sys.argv[2])  # for the record type of the table
+for name, entry in json.load(open(sys.argv[1])).items():
+    try:
+        assert type(pickle.loads(base64.b64decode(entry["pickle"]))).__name__ == name
+    except Exception as error:
+        print(name, repr(error))
+"""
 
 
 def pickles_of(release):
@@ -26,6 +42,19 @@ def pickles_of(release):
 
 def load(entry):
     return pickle.loads(base64.b64decode(entry["pickle"]))
+
+
+def names_in(data):
+    """Return the (module, name) of each of shardkv's classes and functions that a pickle names."""
+    found = set()
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module, name):
+            found.add((module, name))
+            return super().find_class(module, name)
+
+    Unpickler(io.BytesIO(data)).load()
+    return {(module, name) for module, name in found if module.startswith("shardkv")}
 
 
 def without_later_fields(found, expected):
@@ -73,3 +102,38 @@ def test_a_program_that_has_imported_nothing_loads_an_old_pickle():
     pickles = [pickles_of("0.4.0")[name]["pickle"] for name in ("Event", "Plan", "Status")]
     done = subprocess.run([sys.executable, "-c", program, *pickles], capture_output=True, text=True)
     assert done.stdout == "Event Plan Status\n", done.stderr
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_the_pickle_of_each_public_class_names_a_public_package(package):
+    """`Settings` is an alias, and pickle needs the name of a definition. Earlier releases have pinned its module."""
+    if package.endswith("arrow"):
+        pytest.importorskip("pyarrow")
+    exported = [getattr(module := import_module(package), name) for name in import_module(package).__all__]
+    kinds = [each for each in exported if inspect.isclass(each) and each is not getattr(module, "Settings", None)]
+    assert kinds
+    for kind in kinds:
+        [(home, name)] = names_in(pickle.dumps(kind))
+        assert home in PACKAGES and name in import_module(home).__all__, f"{name} needs @public"
+        assert pickle.loads(pickle.dumps(kind)) is kind
+        if issubclass(kind, msgspec.Struct):
+            msgspec.structs.fields(kind)  # it evaluates the annotations
+
+
+def test_new_pickles_pin_no_further_module():
+    def modules_in(entries):
+        return {module for each in entries.values() for module, _ in names_in(base64.b64decode(each["pickle"]))}
+
+    pytest.importorskip("pydantic")
+    today = modules_in(make_pickles.pickles())
+    assert today - {*PACKAGES} <= modules_in(pickles_of("0.11.0"))
+    assert len(today - {*PACKAGES}) < 15
+
+
+@pytest.mark.long
+def test_the_last_release_loads_new_pickles(tmp_path):
+    pytest.importorskip("pydantic")
+    known = pickles_of(LAST_VERSION)
+    entries = {name: entry for name, entry in make_pickles.pickles().items() if name in known}
+    (tmp_path / "new.json").write_text(json.dumps(entries))
+    assert release(LAST).run(LOAD_ALL, str(tmp_path / "new.json"), str(GOLDEN.parents[2])) == ""

@@ -15,6 +15,7 @@ from shardkv.client.core.spans import ClientSpans, is_covered, trace_parent, wit
 from shardkv.client.core.tracing import note_retry
 from shardkv.errors import TransactionConflict
 from shardkv.layers.awaitable_context import awaitable_context
+from shardkv.public import defining_module
 
 Method = Callable[..., Any]
 
@@ -53,7 +54,7 @@ def _trace(thing: Any, role: str, spans: ClientSpans, collection: str | None = N
 
 @cache
 def _traced_class(base: type, role: str) -> type:
-    members: dict[str, Any] = {"__module__": base.__module__, "__slots__": ()}
+    members: dict[str, Any] = {"__module__": defining_module(base), "__slots__": ()}
     for name, wrap in _WRAPPERS[role].items():
         if method := getattr(base, name, None):
             members[name] = wraps(method)(wrap(name, method))

@@ -95,9 +95,11 @@ def _run_in_turn(transfer, workers):
 
 
 def _hash_by_creation():
+    from shardkv.public import defining_module
+
     for name, module in list(sys.modules.items()):
         for kind in list(vars(module).values()) if name.startswith(("shardkv", "tests.simulation")) else ():
-            is_own = isinstance(kind, type) and kind.__module__ == name and not issubclass(kind, enum.Enum)
+            is_own = isinstance(kind, type) and defining_module(kind) == name and not issubclass(kind, enum.Enum)
             if is_own and kind.__hash__ is object.__hash__ and "__hash__" not in vars(kind):
                 with suppress(TypeError):  # a compiled class
                     kind.__hash__ = scheduler.stable_hash
