@@ -79,7 +79,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Not the shared one, which would refuse earlier releases after a drop."""
+    """Not the shared one, since these tests back up the whole cluster."""
     with cluster_world(tmp_path_factory.mktemp("owners"), "--nodes", "1", "--shards", "1") as world:
         yield world
 

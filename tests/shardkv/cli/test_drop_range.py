@@ -6,26 +6,18 @@ import pytest
 
 from shardkv import Admin, InvalidRange
 from shardkv.cli.main import main
-from tests.worlds.cluster import cluster_world
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    """Not the shared one, which would refuse earlier releases afterward."""
-    with cluster_world(tmp_path_factory.mktemp("drops"), "--nodes", "1", "--shards", "1") as world:
-        yield world
 
 
 @pytest.fixture
-def db(cluster):
-    with cluster.client(keyspace=cluster.new_keyspace("hash", shards=2)) as client:
+def db(shared_cluster):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace("hash", shards=2)) as client:
         yield client
 
 
 @pytest.fixture
-def drop(cluster, db, capsys):
+def drop(shared_cluster, db, capsys):
     def run(*words):
-        code = main(["drop-range", *words, "--router", cluster.address, "--keyspace", db.keyspace])
+        code = main(["drop-range", *words, "--router", shared_cluster.address, "--keyspace", db.keyspace])
         return code, *capsys.readouterr()
 
     return run
@@ -43,10 +35,10 @@ def test_it_asks_and_names_the_consequences(db, drop):
     assert [*db.scan(keys_only=True)] == [b"a", b"d"]
 
 
-def test_a_missing_or_wrong_bound_drops_nothing(cluster, db, drop):
+def test_a_missing_or_wrong_bound_drops_nothing(shared_cluster, db, drop):
     db.put("b", "1")
     for words in [], ["--all"], ["--prefix", ""], ["a"], ["", "c"], ["c", "a"], ["a", "c" * 2000]:
         assert drop(*words, "--yes")[0] == 2
-    with Admin(cluster.address) as admin, pytest.raises(InvalidRange, match="no stop"):
+    with Admin(shared_cluster.address) as admin, pytest.raises(InvalidRange, match="no stop"):
         admin.drop_range(db.keyspace, "a")
     assert db.count() == 1
