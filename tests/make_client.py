@@ -75,7 +75,7 @@ CHANGES = [
     (r"(?m)^(?=from )", "import threading\n"),  # ruff removes it where it is unused
     (r"\bqueue_timeout: [^=\n]*= (\.\.\.|None),", r"connections_max: int | None = \1,"),
     (r'option\("connections_max"\)', 'option("connections_max", connections_max)'),
-    (r"\b_awaits\.turn\b", "_step_lock"),
+    (r"\b_unawaited\.turn\b", "_step_lock"),
     (r"\btx\._unawaited\.semaphore\(1\)", "threading.Lock()"),
     (r" *@(awaitable_context|awaited\(writes=\w+\))\n", ""),
     (r"(?m)^[^\n]*  # asyncio only\n", ""),
