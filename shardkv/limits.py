@@ -10,6 +10,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from shardkv.public import public
+
 KIB = 1024
 MIB = 1024 * KIB
 
@@ -21,6 +23,7 @@ REDIS_KEYS_MAX = 100_000
 """Maximum number of keys in a transaction of a Redis client, unless `operations_max` is even higher."""
 
 
+@public("shardkv")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Limits that a process enforces on its peers and users."""

@@ -11,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+from shardkv.public import public
+
 BOUNDS_S = (
     25e-6,
     5e-5,
@@ -74,6 +76,7 @@ class OperationMetrics(Histogram):
     rows: int = 0
 
 
+@public("shardkv.admin")
 class Latency(msgspec.Struct, frozen=True):
     """The reads and writes of one process in the last `window_s` seconds, without scans and other range operations."""
 
@@ -91,6 +94,7 @@ class Latency(msgspec.Struct, frozen=True):
     """Seconds in which the process did not respond: it was stopped, got no CPU, or was blocked by one piece of work."""
 
 
+@public("shardkv.admin")
 class Pressure(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a node or router lacks at present."""
 
@@ -115,6 +119,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     p99_s: float | None
 
 
+@public("shardkv.admin")
 class SlowRequest(msgspec.Struct, frozen=True):
     """A request that took longer than 100 ms, as one router or node saw it."""
 
@@ -149,6 +154,7 @@ class SlowRequest(msgspec.Struct, frozen=True):
     """The end of that range, which is excluded. None: it has no end."""
 
 
+@public("shardkv.admin")
 class SlowRequests(msgspec.Struct, frozen=True):
     """The recent slow requests of a cluster."""
 

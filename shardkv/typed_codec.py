@@ -10,12 +10,14 @@ import msgspec
 
 from shardkv.base.units import encode_number
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 
 _decode_tagged = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
 _MASK = "**********"
 """What pydantic writes instead of a secret."""
 
 
+@public("shardkv")
 class TypedCodec:
     """A codec for several kinds of payloads: dataclasses, attrs classes, msgspec structs and pydantic models.
 

@@ -12,10 +12,12 @@ import msgspec
 from shardkv.base.units import encode_number, format_number, in_range, parse_number
 from shardkv.errors import InvalidArgument
 from shardkv.json_values import json_text
+from shardkv.public import public
 
 CodecName = Literal["json", "msgpack"]
 
 
+@public("shardkv")
 class Codec[Item](Protocol):
     """An object that converts values of one type to bytes, and back.
 

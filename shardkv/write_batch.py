@@ -10,6 +10,7 @@ from typing import Any, cast, overload
 from shardkv.base.units import Ttl, Ttls, to_ttl_ms
 from shardkv.errors import BatchTooLarge, InvalidArgument
 from shardkv.limits import Limits
+from shardkv.public import public
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 PUT = 1
@@ -18,6 +19,7 @@ DELETE = 2
 Text = str | bytes | bytearray | memoryview
 
 
+@public("shardkv")
 class WriteBatch[In = Text]:
     """A batch of puts and deletes. Strings are stored as UTF-8. Not thread-safe.
 

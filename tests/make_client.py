@@ -79,6 +79,7 @@ CHANGES = [
     (r"\btx\._unawaited\.semaphore\(1\)", "threading.Lock()"),
     (r" *@(awaitable_context|awaited\(writes=\w+\))\n", ""),
     (r"(?m)^[^\n]*  # asyncio only\n", ""),
+    (r"(?m)^(?=class AsyncTableStore\b)", '@public("shardkv")\n'),  # only its twin is exported
     (r"\bAsync(?=Handler|Snapshot)", ""),
     (r"\basyncio\.get_running_loop\(\)\.time\(\)", "time.monotonic()"),
     (r"\basyncio\.Lock\(\)", "threading.Lock()"),

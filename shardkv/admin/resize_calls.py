@@ -14,6 +14,7 @@ from shardkv.control.planning.planner import Plan
 from shardkv.control.status.job_progress import advanced
 from shardkv.control.status.status import Job, Node, Status
 from shardkv.errors import ConditionFailed, DeadlineExceeded, InvalidArgument, LaunchError, UnavailableError
+from shardkv.public import public
 from shardkv.topology.remedies import Step, refusal
 
 POLL_INTERVAL_S = 0.2
@@ -21,6 +22,7 @@ START_TIMEOUT_S = 60.0
 """How long to wait for a node that the launcher starts or restarts."""
 
 
+@public("shardkv.admin")
 class Resize(msgspec.Struct, frozen=True):
     """A resize, and its progress."""
 

@@ -5,9 +5,11 @@ from typing import Literal
 
 import msgspec
 
+from shardkv.public import public
 from shardkv.topology.remedies import Advice
 
 
+@public("shardkv.backup")
 class Backup(msgspec.Struct, frozen=True):
     """A backup in a location."""
 
@@ -38,6 +40,7 @@ class Backup(msgspec.Struct, frozen=True):
     """The keyspaces that it leaves out because they are caches. They are not in `omitted`."""
 
 
+@public("shardkv.backup")
 class Period(msgspec.Struct, frozen=True):
     """A period without a gap, whose changes `backup follow` has stored."""
 
@@ -55,6 +58,7 @@ class Period(msgspec.Struct, frozen=True):
     """Size of its stored changes."""
 
 
+@public("shardkv.backup")
 class Verified(msgspec.Struct, frozen=True):
     """The result of `verify_backups`."""
 
@@ -70,6 +74,7 @@ class Verified(msgspec.Struct, frozen=True):
     """The share of the files that was read, such as (3, 28). None: no share was chosen."""
 
 
+@public("shardkv.backup")
 class Pruned(msgspec.Struct, frozen=True):
     """The result of `prune_backups`. In a dry run, it describes what would happen."""
 
@@ -89,6 +94,7 @@ class Pruned(msgspec.Struct, frozen=True):
     """The backups in `kept` that remain only because they have keys that the newest one lacks after a loss."""
 
 
+@public("shardkv.backup")
 class Differences(msgspec.Struct, frozen=True):
     """Numbers of keys, by what a restore did to them, or in a dry run would do."""
 
@@ -104,6 +110,7 @@ class Differences(msgspec.Struct, frozen=True):
     """With `lost`: keys that were written after the restored state, and keep their value."""
 
 
+@public("shardkv.backup")
 class RestoredKeyspace(msgspec.Struct, frozen=True):
     """A keyspace that was restored."""
 
@@ -123,6 +130,7 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     """The moment that it was restored to, in milliseconds since 1970. Keyspaces can have different ones."""
 
 
+@public("shardkv.backup")
 class RestorePlan(msgspec.Struct, frozen=True):
     """What a restore is about to do."""
 
@@ -144,6 +152,7 @@ class RestorePlan(msgspec.Struct, frozen=True):
     """Reasons to doubt the choice of this backup or moment. The result has them too, in `remedies`."""
 
 
+@public("shardkv.backup")
 class Restored(msgspec.Struct, frozen=True):
     """The result of `Admin.restore_backup`."""
 
@@ -168,6 +177,7 @@ class Restored(msgspec.Struct, frozen=True):
     """The nodes in `unreached` that have a copy of the replaced data. Stop them, unless you know that they are down."""
 
 
+@public("shardkv.backup")
 class Progress(msgspec.Struct, frozen=True):
     """A report to the `on_progress` function of a backup call."""
 

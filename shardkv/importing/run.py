@@ -25,12 +25,14 @@ from shardkv.importing.sources import ImportInput, open_source
 from shardkv.importing.storing import check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.limits import are_provisional
+from shardkv.public import public
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.client_cache import client_at
 lazy from shardkv.client.core.locator import Locator
 lazy from shardkv.importing.record_loader import RecordLoader, adopt_migrations
 
 
+@public("shardkv.importing")
 class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `import_files` and `write_arrow`."""
 

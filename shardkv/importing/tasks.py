@@ -8,6 +8,7 @@ from typing import Any, Literal
 import msgspec
 
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 
 TaskMap = Callable[[Any, Any], Iterable[Any]]
 """Calls a function with each item, anywhere. It returns the results or their futures, in any order."""
@@ -19,6 +20,7 @@ FILE_NOTES_MAX = 20
 """The files of a folder tend to share their oddities, and there may be thousands."""
 
 
+@public("shardkv.importing")
 class ImportProgress(msgspec.Struct, frozen=True):
     """A report to the `on_progress` function of an import."""
 

@@ -34,6 +34,7 @@ from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.owner_lifetime import LockReference
 from shardkv.locks.waiting import LockWaiter, WaitPrimitives, WantedLock, holder_value
+from shardkv.public import public
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
@@ -315,6 +316,7 @@ class _Lock[Store: _Store[Any, Any, Any]]:
             log.warning("lock_not_released name=%s expires_within_s=%g reason=%s", self._label, self.ttl, problem)
 
 
+@public("shardkv")
 class Lock(_Lock[_Store[int, object, float | None]]):
     """A lock with one holder at a time, among all programs that use its name. See `Client.lock`.
 
@@ -399,6 +401,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
             make_calls(self._exiting(held, failed=failure[0] is not None))
 
 
+@public("shardkv")
 class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float | None]]]):
     """A `Lock` for asyncio programs. See `AsyncClient.lock`."""
 

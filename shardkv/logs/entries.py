@@ -5,8 +5,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from shardkv.logs.format import ORIGIN
+from shardkv.public import public
 
 
+@public("shardkv")
 @dataclass(frozen=True, slots=True)
 class LogEntry[Logged = Any]:
     """An entry of a log, as `Log.read` returns it."""
@@ -17,6 +19,7 @@ class LogEntry[Logged = Any]:
     """The value, as the client's codec decodes it."""
 
 
+@public("shardkv")
 class LogEntries[Logged = Any](list[LogEntry[Logged]]):
     """The list that `Log.read` returns. It has a position even if it is empty."""
 
@@ -26,6 +29,7 @@ class LogEntries[Logged = Any](list[LogEntry[Logged]]):
         """How far the reader has come. Pass it as `after` to the next read."""
 
 
+@public("shardkv")
 class PendingEntry:
     """An entry that a transaction appends to a log."""
 

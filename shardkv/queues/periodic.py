@@ -11,6 +11,7 @@ lazy from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.queues.arguments import to_duration_s, to_integer
 from shardkv.queues.cron import CronTimes
 from shardkv.queues.format import PRIORITY_MAX, pack_name
@@ -19,6 +20,7 @@ CATCH_UP_MAX = 100
 _SECOND_US = 1_000_000
 
 
+@public("shardkv")
 class Periodic:
     """A job for each period of a schedule. Pass it to `work` or `put_periodic` of a queue.
 

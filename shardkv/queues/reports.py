@@ -3,6 +3,7 @@
 from typing import Any, Literal, NamedTuple, cast
 
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.payloads import StoredPayload, decode_payload
 from shardkv.value_codec import CheckedCodec
@@ -10,6 +11,7 @@ from shardkv.value_codec import CheckedCodec
 JobState = Literal["ready", "delayed", "running", "dead"]
 
 
+@public("shardkv")
 class QueueCounts(NamedTuple):
     """The jobs of a queue, by state. A job that changes its state during the count may be missed or counted twice."""
 
@@ -27,6 +29,7 @@ class QueueCounts(NamedTuple):
     """The longest time in seconds that a job has been waiting for a worker; 0 if none is."""
 
 
+@public("shardkv")
 class JobInfo[Payload = Any]:
     """A job as `find` or `jobs` has seen it. The caller does not hold it."""
 
@@ -69,6 +72,7 @@ class JobInfo[Payload = Any]:
         return f"<JobInfo {self.id}: {self.state}>"
 
 
+@public("shardkv")
 class DeadLetter[Payload = Any]:
     """A job that has used up its attempts."""
 

@@ -2,7 +2,10 @@
 
 import msgspec
 
+from shardkv.public import public
 
+
+@public("shardkv.admin")
 class Promotion(msgspec.Struct, frozen=True):
     """A cluster that has started to take writes."""
 
@@ -22,6 +25,7 @@ class Promotion(msgspec.Struct, frozen=True):
     """The warnings that report a failure: the source or a node was not told, or stored changes were not applied."""
 
 
+@public("shardkv.admin")
 class SiteChange(msgspec.Struct, frozen=True):
     """The result of stopping or resuming writes, or of dismissing warnings."""
 
@@ -35,6 +39,7 @@ class SiteChange(msgspec.Struct, frozen=True):
     """The warnings that report a failure: a node was not told, and may still refuse writes."""
 
 
+@public("shardkv.admin")
 class StandbyProblem(msgspec.Struct, frozen=True):
     """Something that would prevent a promotion or a switch, or make it lose data."""
 
@@ -46,6 +51,7 @@ class StandbyProblem(msgspec.Struct, frozen=True):
     """What to do about it."""
 
 
+@public("shardkv.admin")
 class StandbyCheck(msgspec.Struct, frozen=True):
     """The result of `Admin.check_standby`."""
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRange
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.public import public
 from shardkv.tables.definition import KeyField, join_parts
 from shardkv.tables.keys import END
 from shardkv.tables.schema import TableSchema
@@ -24,6 +25,7 @@ CHECKSUM_BYTES = 4
 TOKEN_LENGTH_MAX = DEFAULT_LIMITS.key_bytes_max * 4 // 3
 
 
+@public("shardkv")
 @dataclass(frozen=True)
 class TablePage[Record]:
     """One page of a query."""

@@ -5,12 +5,14 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from shardkv.errors import InvalidRecord
+from shardkv.public import public
 
 PROBLEMS_LISTED_MAX = 1000
 
 ProblemKind = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread", "zones"]
 
 
+@public("shardkv")
 class TableProgress(NamedTuple):
     """How far a long operation on a table, such as `add_index` or `migrate`, has come."""
 
@@ -27,6 +29,7 @@ type OnProgress = Callable[[TableProgress], object]
 type OnInvalid = Callable[[InvalidRecord], object]
 
 
+@public("shardkv")
 class TableProblem(NamedTuple):
     """A difference between the records and the indexes of a table."""
 
@@ -43,6 +46,7 @@ class TableProblem(NamedTuple):
     """Whether `verify` has repaired it."""
 
 
+@public("shardkv")
 @dataclass
 class TableReport:
     """The result of `verify`."""

@@ -4,10 +4,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.tables.definition import TableDefinition
 from shardkv.tables.schema import FieldNames, TableSchema
 
 
+@public("shardkv")
 class Table[Record]:
     """The declaration of a table. It makes no request; pass it to `db.table` or `tx.table`.
 

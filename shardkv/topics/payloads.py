@@ -8,6 +8,7 @@ from typing import Any, cast
 import msgspec
 
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.topics.format import StoredMessage
 from shardkv.value_codec import CheckedCodec, to_codec
 from shardkv.write_batch import pack_text
@@ -16,6 +17,7 @@ _JSON = cast(CheckedCodec, to_codec("json"))
 _CODECS = {"json": _JSON, "text": CheckedCodec("text", str.encode, bytes.decode)}
 
 
+@public("shardkv")
 class TopicMessage[Published = Any](msgspec.Struct, frozen=True):
     """A message that a subscription has received."""
 

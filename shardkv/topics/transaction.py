@@ -5,6 +5,7 @@ from typing import Any
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.layers.blocking import RawTransaction
+from shardkv.public import public
 from shardkv.topics.format import TTL_MS, StoredMessage, encode_value, key_of
 from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import to_name
@@ -15,6 +16,7 @@ class _Unpublished(dict[bytes, list[StoredMessage]]):
     """The messages of an attempt, by the key of their topic. A commit writes a key once, so they share one value."""
 
 
+@public("shardkv")
 class TransactionTopic[Published = Any]:
     """A topic inside a transaction. Its messages are published if the transaction commits."""
 

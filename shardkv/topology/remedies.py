@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from shardkv.errors import ShardKVError
+from shardkv.public import public
 lazy from shardkv.topology.view import Topology
 
 _WORDS = {
@@ -68,6 +69,7 @@ else:
     Action = str  # a program must be able to read the actions of a later version
 
 
+@public("shardkv.admin")
 class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     """Something that the operator can do. `str(step)` is the instruction.
 
@@ -137,6 +139,7 @@ def node_addition(topology: Topology, *, then: Step | None = None) -> Step:
     return Step("add_node", then=then, by_host_up=topology.by_host_up)
 
 
+@public("shardkv.admin")
 class Advice(msgspec.Struct, frozen=True, omit_defaults=True):
     """A problem, and what to do about it."""
 

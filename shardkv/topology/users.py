@@ -5,12 +5,15 @@
 
 import msgspec
 
+from shardkv.public import public
+
 ANONYMOUS = "anonymous"
 """The user whose grants apply to clients that do not log in."""
 DATA_RIGHTS = ("read", "write")
 CLUSTER_RIGHTS = ("monitor", "backup", "admin")
 
 
+@public("shardkv.admin")
 class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
     """A right of a user. `read` and `write` cover the keys of `keyspace` that start with `prefix`."""
 

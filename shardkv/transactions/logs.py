@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.wire.appends import stamped, under
 
 
@@ -21,6 +22,7 @@ class PendingLog:
     """The keys that are in the footprint only because `Attempt.commit_to_log` has required their versions."""
 
 
+@public("shardkv")
 class Appended[Out = bytes]:
     """An entry of a log, as `tx.append` returns it."""
 

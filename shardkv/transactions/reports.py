@@ -8,12 +8,14 @@ from typing import Literal
 import msgspec
 
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 
 LOGGED_KEY_BYTES = 200
 
 log = logging.getLogger("shardkv.transactions")
 
 
+@public("shardkv")
 class AttemptReport(msgspec.Struct, frozen=True):
     """One attempt of a transaction, as `on_attempt` gets it."""
 

@@ -12,6 +12,7 @@ import msgspec
 from xxhash import xxh3_64_hexdigest
 
 from shardkv.base.units import printable_value
+from shardkv.public import public
 from shardkv.wire.frames import Message
 from shardkv.wire.hot_keys import CALL_BYTES
 from shardkv.wire.messages import Name, ShortMessage
@@ -50,6 +51,7 @@ def shown_range(start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
     return start[:BOUND_BYTES_MAX], None if stop is None else max(start, stop)[:BOUND_BYTES_MAX]
 
 
+@public("shardkv.admin")
 class OpenCall(msgspec.Struct, frozen=True, gc=False):
     """A call that a router or node has not answered yet."""
 
@@ -65,6 +67,7 @@ class OpenCall(msgspec.Struct, frozen=True, gc=False):
     """The end of that range, which is excluded. None: it has no end."""
 
 
+@public("shardkv.admin")
 class HeldSnapshot(msgspec.Struct, frozen=True, gc=False):
     """A snapshot that a client has taken."""
 
@@ -80,6 +83,7 @@ class HeldSnapshot(msgspec.Struct, frozen=True, gc=False):
     """The end of its range, which is excluded. None: it has no end."""
 
 
+@public("shardkv.admin")
 class ClientStatus(msgspec.Struct, gc=False):
     """The connections of one process with the same name and user, to all routers and nodes."""
 
@@ -118,6 +122,7 @@ class ClientStatus(msgspec.Struct, gc=False):
         return self.calls_s + self.rows_s + self.bytes_s / CALL_BYTES
 
 
+@public("shardkv.admin")
 class Clients(msgspec.Struct, frozen=True):
     """The clients of a cluster."""
 

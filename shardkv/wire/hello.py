@@ -31,6 +31,7 @@ import msgspec
 
 from shardkv.base.this_program import process_name, signature
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
+from shardkv.public import public
 from shardkv.version import OLDEST_SUPPORTED, __version__
 from shardkv.wire.messages import FEATURES, MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
 lazy from shardkv.base.secret_file import SecretFile
@@ -49,6 +50,7 @@ Exchange = Generator[tuple[Op, Hello | Login], msgspec.Raw, Hello]
 """A part of the client's handshake. It yields calls, is sent their answers, and returns the server's hello."""
 
 
+@public("shardkv")
 class TlsError(AuthError):
     """The TLS handshake with one address failed; another address of the cluster may work."""
 

@@ -31,6 +31,7 @@ from shardkv.importing.retry_policy import ImportRetryPolicy
 from shardkv.importing.sources import BUILD_SUFFIX, ImportInput, open_source
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap, run_tasks
 from shardkv.limits import SHARDS_MAX, Limits
+from shardkv.public import public
 from shardkv.topology.documents import Partition
 from shardkv.topology.view import Topology
 from shardkv.write_batch import Text, pack_text
@@ -40,6 +41,7 @@ from shardkv_node.bulk.shape import shard_count
 lazy from shardkv.admin import Admin
 
 
+@public("shardkv_node.bulk")
 class BulkLoaded(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `bulk_load`."""
 

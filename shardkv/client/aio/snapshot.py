@@ -17,6 +17,7 @@ from shardkv.layers.contexts import StoreContext
 from shardkv.layers.keywords import PageKeywords
 from shardkv.layers.views import copy_with
 from shardkv.limits import Limits
+from shardkv.public import public
 from shardkv.transactions.arguments import to_keys
 from shardkv.wire.messages import Page
 from shardkv.wire.scan_many import RangeLimits, to_ranges
@@ -28,6 +29,7 @@ lazy from shardkv.tables.table import Table
 CLOSE_TIMEOUT_S = 1.0
 
 
+@public("shardkv")
 class AsyncSnapshot[Out: (bytes, str) = bytes, Value = Out]:
     """The keys of a range as they were at one moment. The client's `snapshot` creates it.
 

@@ -4,6 +4,7 @@ from typing import Any, cast
 
 from shardkv.base.units import Ttl
 from shardkv.layers.aio import AsyncRawClient
+from shardkv.public import public
 from shardkv.tables.aio.client import AsyncTableStore
 from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import plan_query
@@ -11,6 +12,7 @@ lazy from shardkv.client.aio.watch import AsyncWatch
 lazy from shardkv.layers.awaitable_context import AwaitableContext
 
 
+@public("shardkv")
 class AsyncTableClient[Record](AsyncTableStore[Record]):
     """A table of a client."""
 

@@ -18,6 +18,7 @@ from shardkv.client.core.watch import Event, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.public import public
 from shardkv.transport.channel import Channel
 from shardkv.wire.checks import check_limit
 from shardkv.wire.frames import Call, Reply
@@ -25,6 +26,7 @@ from shardkv.wire.messages import Op
 from shardkv.wire.watch import WatchPage
 
 
+@public("shardkv")
 class AsyncWatch[Key, Value](WatchState):
     """An asynchronous iterator over the changes of keys: see `AsyncClient.watch`. One task at a time may read it."""
 

@@ -4,12 +4,14 @@ from typing import Any, cast
 
 from shardkv.base.units import Ttl
 from shardkv.layers.blocking import RawClient
+from shardkv.public import public
 from shardkv.tables.blocking.client import TableStore
 from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import plan_query
 lazy from shardkv.client.blocking.watch import Watch
 
 
+@public("shardkv")
 class TableClient[Record](TableStore[Record]):
     """A table of a client."""
 

@@ -21,6 +21,7 @@ from shardkv.client.core.watch import Event, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import Draining, RouterUnavailable, ShardKVError
+from shardkv.public import public
 from shardkv.wire.checks import check_limit
 from shardkv.wire.frames import Refused, Reply
 from shardkv.wire.messages import NOTHING, Op
@@ -32,6 +33,7 @@ REPLACEABLE_SILENCE_S = 2.0
 """Instead of `silence_timeout_ms`, if another router could answer."""
 
 
+@public("shardkv")
 class Watch[Key, Value](WatchState):
     """An iterator over the changes of keys: see `Client.watch`. One thread at a time may read it.
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 from shardkv.errors import InvalidArgument, ShardKVError, from_wire
+from shardkv.public import public
 from shardkv.topology.documents import HASH_TOKENS
 from shardkv.wire.messages import ShardProblem
 
@@ -12,6 +13,7 @@ FAIL, PARTIAL = "fail", "partial"
 """The values of `on_shard_error`."""
 
 
+@public("shardkv")
 @dataclass(frozen=True, slots=True)
 class Missing:
     """The keys of one shard in [start, stop), which were not read. `stop` None: no end.
@@ -34,6 +36,7 @@ class Missing:
     """Why they could not be read."""
 
 
+@public("shardkv")
 class PartialDict[Key, Value](dict[Key, Value]):
     """A dict of the keys that could be read. A key that does not exist has the value None; unread keys are absent."""
 
@@ -45,6 +48,7 @@ class PartialDict[Key, Value](dict[Key, Value]):
         """Shards with requested keys that could not be read, each shard once. Empty: all keys were read."""
 
 
+@public("shardkv")
 class PartialCount(int):
     """The number of keys in the shards that could be counted."""
 

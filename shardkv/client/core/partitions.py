@@ -18,6 +18,7 @@ from shardkv.client.core.locator import Locator
 from shardkv.client.core.scan import PAGE_BYTES_MAX, PAGE_ROWS
 from shardkv.client.core.snapshot_calls import SnapshotPage, _envelope
 from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
+from shardkv.public import public
 from shardkv.topology.documents import HASH_TOKENS
 from shardkv.topology.tokens import are_within, hash_tokens
 from shardkv.topology.view import KeyspaceView
@@ -39,6 +40,7 @@ class SharedSnapshot(NamedTuple):
     """When the partition was created, on the clock of that client."""
 
 
+@public("shardkv")
 @dataclass(frozen=True, repr=False)
 class KeyPartition:
     """A part of a range that any process can read, any number of times. `partitions` creates it.

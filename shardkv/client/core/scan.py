@@ -33,6 +33,7 @@ from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partial import Missing, add_missing, missing_of, wants_partial
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
+from shardkv.public import public
 from shardkv.topology.tokens import hash_token
 from shardkv.wire.checks import check_limit, check_range, check_with_version, to_bounds
 from shardkv.wire.messages import Follow, Page, ScanRequest
@@ -272,6 +273,7 @@ class _Progress:
         return list(self._plan.missing)
 
 
+@public("shardkv")
 class Scan[Row](_Progress, Iterator[Row]):
     """An iterator over rows, in key order. `cursor` can be read at any time."""
 
@@ -296,6 +298,7 @@ class Scan[Row](_Progress, Iterator[Row]):
         return f"<Scan: {self._plan}; iterate over it>"
 
 
+@public("shardkv")
 class AsyncScan[Row](_Progress, AsyncIterator[Row]):
     """An asynchronous iterator over rows, in key order. `cursor` can be read at any time."""
 

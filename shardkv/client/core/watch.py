@@ -30,6 +30,7 @@ from shardkv.errors import (
     ShardKVError,
     UnknownKeyspace,
 )
+from shardkv.public import public
 from shardkv.topology.scatter import as_read
 from shardkv.wire.frames import Reply, payload_of
 from shardkv.wire.spans import Span
@@ -65,6 +66,7 @@ BUSY_CHANGES, BUSY_INTERVAL_S = 32, 0.01
 so fewer, larger answers leave more CPU for the writers."""
 
 
+@public("shardkv")
 class Event[Key, Value](msgspec.Struct, frozen=True):
     """A change of a key, or the end of the initial rows."""
 

@@ -30,6 +30,7 @@ from shardkv.errors import ClientClosed, InvalidArgument, ShardKVError
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, KEY
 from shardkv.layers.views import copy_with
+from shardkv.public import public
 from shardkv.tables.table import Table
 
 PAGE_WAIT_S = 30.0
@@ -38,6 +39,7 @@ RELEASE_S = 0.2
 """After its last batch, a thread enters Python once more to release the stream. Nothing shows when it has left."""
 
 
+@public("shardkv.contrib.arrow")
 class Dataset:
     """The rows of some partitions as columns. DuckDB, Polars and pyarrow accept it as it is:
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from shardkv.base.names import check_name
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.topology.documents import USERS
 from shardkv.topology.users import ANONYMOUS, CLUSTER_RIGHTS, DATA_RIGHTS, Credential, Grant, UserDocument
 from shardkv.topology.view import Topology
@@ -15,6 +16,7 @@ GRANTS_MAX = 256
 PREFIX_BYTES_MAX = 1024
 
 
+@public("shardkv.admin")
 class User(msgspec.Struct, frozen=True):
     """A user, without its secrets."""
 

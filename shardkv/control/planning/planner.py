@@ -23,6 +23,7 @@ from shardkv.control.planning.peer_moves import find_backbone, tidy_peers
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.planning.size_moves import even_sizes
 from shardkv.control.planning.urgent_moves import make_room, separate
+from shardkv.public import public
 from shardkv.topology.documents import PlannedMove
 
 ASSUMED_BYTES_S = 100_000_000
@@ -40,6 +41,7 @@ ROUND_SHARDS_MAX = 2_000
 """A plan gets no further round once it moves this many shards, since that would hold up the controller."""
 
 
+@public("shardkv.admin")
 class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Preview of the moves of a job."""
 

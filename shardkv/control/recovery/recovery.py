@@ -18,11 +18,13 @@ from shardkv.control.shards.replicas import next_epoch
 from shardkv.control.shards.shard_changes import carriers
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument
+from shardkv.public import public
 from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, ShardDocument
 from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.wire.messages import MetaTxn
 
 
+@public("shardkv.admin")
 class Recovered(msgspec.Struct, frozen=True):
     """How a shard continues after all its in-sync replicas were lost."""
 

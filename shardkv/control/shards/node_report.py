@@ -3,6 +3,7 @@
 import msgspec
 
 from shardkv.metrics import Latency, Pressure
+from shardkv.public import public
 from shardkv.topology.documents import TopologyBound
 from shardkv.version import __version__
 
@@ -59,6 +60,7 @@ class TabletReport(msgspec.Struct, frozen=True, array_like=True):
     """The end of its log without pending first batches of epochs. None: as `end`."""
 
 
+@public("shardkv.admin")
 class ChangeReport(msgspec.Struct, frozen=True):
     """A node's progress with the move, split or merge of a shard."""
 

@@ -12,12 +12,14 @@ from shardkv.control.state.job_documents import ACTIVE
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.state.links import witnesses
 from shardkv.control.state.spread_advice import how_to_separate
+from shardkv.public import public
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.history import has_ended
 from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
 lazy from shardkv.control.state.cluster_state import ClusterState
 
 
+@public("shardkv.admin")
 class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """One copy of a shard."""
 
@@ -31,6 +33,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """How far it is behind, in seconds; None if that is not reported."""
 
 
+@public("shardkv.admin")
 class Behind(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node whose replicas in a keyspace are not in sync, or that does not answer."""
 

@@ -5,6 +5,7 @@ from typing import Literal
 
 import msgspec
 
+from shardkv.public import public
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Name
 
@@ -16,6 +17,7 @@ class Compare(Message):
     shard: int
 
 
+@public("shardkv.admin")
 class ReplicaDigest(msgspec.Struct, frozen=True):
     """The live rows of one replica."""
 
@@ -29,6 +31,7 @@ class ReplicaDigest(msgspec.Struct, frozen=True):
     """Why it could not be read; empty if it was read."""
 
 
+@public("shardkv.admin")
 class Comparison(msgspec.Struct, frozen=True):
     """The result of comparing the replicas of one shard."""
 

@@ -9,12 +9,14 @@ from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
+from shardkv.public import public
 from shardkv.topology.remedies import Advice, Part, Step, advice
 
 Severity = Literal["outage", "refusing writes", "degraded", "warning", "progress", "note"]
 WORST_FIRST: tuple[Severity, ...] = get_args(Severity)
 
 
+@public("shardkv.admin")
 class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     """One result of the diagnosis of a cluster: a problem, work in progress, or a note."""
 

@@ -7,6 +7,7 @@ from itertools import islice
 
 import msgspec
 
+from shardkv.public import public
 from shardkv.wire.hot_keys import KeyLoad
 
 DRAWS_MIN = 5
@@ -19,6 +20,7 @@ Prefix = tuple[str, bytes]
 """With its keyspace."""
 
 
+@public("shardkv.admin")
 class HotKey(msgspec.Struct, frozen=True):
     """The load of one key, or of all keys with one prefix."""
 
@@ -36,6 +38,7 @@ class HotKey(msgspec.Struct, frozen=True):
     """The name of its keyspace."""
 
 
+@public("shardkv.admin")
 class KeyConflicts(msgspec.Struct, frozen=True):
     """The conflicts on one key."""
 
@@ -49,6 +52,7 @@ class KeyConflicts(msgspec.Struct, frozen=True):
     """The name of its keyspace."""
 
 
+@public("shardkv.admin")
 class HotKeys(msgspec.Struct, frozen=True):
     """The hottest keys and prefixes of a cluster, keyspace or shard, as far as the caller may read them."""
 

@@ -30,6 +30,7 @@ from shardkv.control.status.zone_status import (
     works,
     worst_outlook,
 )
+from shardkv.public import public
 from shardkv.topology.remedies import Advice, Part, Step, advice
 lazy from shardkv.control.status.status import Node, Status
 
@@ -40,6 +41,7 @@ _HOW_TO_SPREAD = {
 }
 
 
+@public("shardkv.admin")
 class MachineStatus(msgspec.Struct, frozen=True):
     """A machine of the cluster, and the effect of its loss."""
 
@@ -55,6 +57,7 @@ class MachineStatus(msgspec.Struct, frozen=True):
     """The first reason why it is not safe to lose, with what to do. Keyspaces with one copy do not count."""
 
 
+@public("shardkv.admin")
 class MachineSurvival(msgspec.Struct, frozen=True):
     """Whether the cluster would survive the loss of any one machine now."""
 

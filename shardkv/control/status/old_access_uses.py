@@ -5,10 +5,12 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from shardkv.base.units import counted, printable, time_text
+from shardkv.public import public
 
 NAMED_MAX = 10
 
 
+@public("shardkv.admin")
 class OldAccessUse(msgspec.Struct, frozen=True):
     """A client of an adopted cluster that would fail after `shardkv host close-old-access`."""
 

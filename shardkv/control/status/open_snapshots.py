@@ -6,8 +6,10 @@ import msgspec
 
 from shardkv.control.shards.node_report import SnapshotReport
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.public import public
 
 
+@public("shardkv.admin")
 class SnapshotStatus(msgspec.Struct, frozen=True):
     """A snapshot that a client or an export has open."""
 

@@ -4,7 +4,10 @@ import builtins
 
 import msgspec
 
+from shardkv.public import public
 
+
+@public("shardkv.admin")
 class RecordedRange(msgspec.Struct, frozen=True):
     """Keys whose changes the nodes keep for watches."""
 

@@ -10,8 +10,10 @@ import msgspec
 
 from shardkv.base.rates import seconds_left
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.public import public
 
 
+@public("shardkv.admin")
 class Repair(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node that fetches whole copies of its shards again. That needs no job. Sizes are after compression."""
 

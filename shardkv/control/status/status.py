@@ -21,6 +21,7 @@ from shardkv.control.status.open_snapshots import SnapshotStatus
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.zone_status import ZoneSurvival
 from shardkv.metrics import Latency, Pressure
+from shardkv.public import public
 from shardkv.topology.documents import (
     ChangeKind,
     ControllerSettings,
@@ -42,6 +43,7 @@ NodeState = Literal["serving", "not answering", "not joined", "removed"]
 KeyspaceState = Literal["serving", "being made", "being dropped"]
 
 
+@public("shardkv.admin")
 class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     """A job that a user or the cluster itself has created, and its progress."""
 
@@ -116,6 +118,7 @@ class ChangeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether its transfer is suspended, because its job is paused."""
 
 
+@public("shardkv.admin")
 class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """A part of a keyspace: a range of keys, or in a hash keyspace a range of their hashes."""
 
@@ -147,6 +150,7 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """Number of in-sync copies that it needs to be served."""
 
 
+@public("shardkv.admin")
 class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """A keyspace and its size."""
 
@@ -185,6 +189,7 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether it refuses writes for lack of room."""
 
 
+@public("shardkv.admin")
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """A storage node that is registered or has been added."""
 
@@ -265,6 +270,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether its configuration sets `read_lease_ms`, so that it ignores the setting `read_leases`."""
 
 
+@public("shardkv.admin")
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
     """The compaction of one node, which frees disk space, and its progress."""
 
@@ -284,6 +290,7 @@ class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why the node does not answer, or why its compaction fails at the moment."""
 
 
+@public("shardkv.admin")
 class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """A metadata process, a router or a member of etcd."""
 
@@ -311,6 +318,7 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a router or metadata process: the machine that its variable SHARDKV_MACHINE names, if any."""
 
 
+@public("shardkv.admin")
 class SiteStatus(msgspec.Struct, frozen=True):
     """The role of a cluster that is or has been read-only."""
 
@@ -341,6 +349,7 @@ class SiteStatus(msgspec.Struct, frozen=True):
     """Whether a standby keeps its data, because its source was emptied or has another history now."""
 
 
+@public("shardkv.admin")
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The status of the whole cluster."""
 

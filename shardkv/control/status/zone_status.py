@@ -18,6 +18,7 @@ from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import can_be_spread, has_user_data, listed
 from shardkv.control.state.spread_advice import how_to_separate
+from shardkv.public import public
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.topology.view import Topology
@@ -28,6 +29,7 @@ _BEST_FIRST: list[ZoneOutlook] = ["survived", "unknown", "not survived"]
 NAMES_SHOWN_MAX = 10
 
 
+@public("shardkv.admin")
 class Zone(msgspec.Struct, frozen=True):
     """A group of machines that can fail together."""
 
@@ -41,6 +43,7 @@ class Zone(msgspec.Struct, frozen=True):
     """Whether all shards would still be served, after a failover, if it were lost now."""
 
 
+@public("shardkv.admin")
 class ZoneSurvival(msgspec.Struct, frozen=True):
     """Whether the cluster would survive the loss of any one zone now."""
 

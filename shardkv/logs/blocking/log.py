@@ -12,6 +12,7 @@ from shardkv.logs.blocking.generations import after_refusal, last_seen
 from shardkv.logs.blocking.protocols import LogClient
 from shardkv.logs.entries import LogEntries, LogEntry
 from shardkv.logs.format import ORIGIN, LogKeys, to_position
+from shardkv.public import public
 from shardkv.wire.checks import check_limit
 from shardkv.wire.spans import next_prefix
 from shardkv.write_batch import Text
@@ -24,6 +25,7 @@ FULL_DISK_HINT = (
 )
 
 
+@public("shardkv")
 class Log[Logged = Any, In = Text]:
     """A named sequence of values in the order of their commits: see `Client.log`. Callers may share it.
 

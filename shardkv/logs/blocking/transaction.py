@@ -9,6 +9,7 @@ from shardkv.logs.blocking.generations import after_refusal, last_seen
 from shardkv.logs.blocking.protocols import LogClient, LogTransaction
 from shardkv.logs.entries import PendingEntry
 from shardkv.logs.format import LogGeneration, LogKeys
+from shardkv.public import public
 from shardkv.write_batch import Text
 
 
@@ -16,6 +17,7 @@ class _Chosen(dict[bytes, LogGeneration]):
     """The generation in which an attempt buffers the entries of its log."""
 
 
+@public("shardkv")
 class TransactionLog[In = Text]:
     """A log inside a transaction. Its entries are appended if the transaction commits."""
 

@@ -8,6 +8,7 @@ from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.layers.coroutines import must_be_awaited
+from shardkv.public import public
 from shardkv.queues import job_changes
 from shardkv.queues.aio.commit_order import AsyncJobCommitOrder
 from shardkv.queues.aio.job import AsyncQueueJob, require_job_of
@@ -24,6 +25,7 @@ class _OwnJobs(dict[tuple[str, str], list[bytes]]):
     """By queue and id: the keys of the jobs that an attempt has put or rewritten. Empty once it has cancelled one."""
 
 
+@public("shardkv")
 class AsyncTransactionQueue[Payload = Any]:
     """A queue inside a transaction. Its changes are applied if the transaction commits.
 

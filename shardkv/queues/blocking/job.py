@@ -12,6 +12,7 @@ from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, KeyspaceFull, LeaseLost, ShardKVError
 from shardkv.layers.blocking import RawStore
 from shardkv.layers.contexts import before_lease_ends
+from shardkv.public import public
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_lease_s
 from shardkv.queues.blocking.background import current_owner
@@ -31,6 +32,7 @@ RENEW_AFTER = 1 / 3
 log = logging.getLogger("shardkv.queues")
 
 
+@public("shardkv")
 class QueueJob[Payload = Any]:
     """A job that the caller has taken. No other worker gets it until its lease ends.
 

@@ -8,6 +8,7 @@ from weakref import WeakValueDictionary
 from shardkv.base.units import Ttl
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError
 from shardkv.layers.blocking import RawStore
+from shardkv.public import public
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import (
     DEFAULT_GRACE_S,
@@ -54,6 +55,7 @@ class _SharedListeners(WeakValueDictionary[object, QueueListeners]):
     """The listeners of a client, by their owner."""
 
 
+@public("shardkv")
 class Queue[Payload = Any]:
     """A queue of jobs: see `Client.queue`. Threads or tasks can share it, and it still works after a fork.
 

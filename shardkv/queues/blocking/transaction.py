@@ -7,6 +7,7 @@ from typing import Any, Never
 from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument
 from shardkv.layers.blocking import RawTransaction
+from shardkv.public import public
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import UniqueWhile, check_unique_while, to_id
 from shardkv.queues.blocking.commit_order import JobCommitOrder
@@ -23,6 +24,7 @@ class _OwnJobs(dict[tuple[str, str], list[bytes]]):
     """By queue and id: the keys of the jobs that an attempt has put or rewritten. Empty once it has cancelled one."""
 
 
+@public("shardkv")
 class TransactionQueue[Payload = Any]:
     """A queue inside a transaction. Its changes are applied if the transaction commits.
 

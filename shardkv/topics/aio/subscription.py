@@ -9,6 +9,7 @@ from typing import Any, Self
 from shardkv.base.units import Ttl, to_seconds
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, MessagesMissed, ShardKVError, UnsupportedFormat
 from shardkv.layers.aio import AsyncRawClient
+from shardkv.public import public
 from shardkv.topics.format import decode_value
 from shardkv.topics.payloads import TopicMessage, decode_message
 from shardkv.topics.selection import TopicSelection
@@ -17,6 +18,7 @@ from shardkv.wire.checks import check_limit
 lazy from shardkv.client.core.partial import Missing
 
 
+@public("shardkv")
 class AsyncTopicSubscription[Published = Any]:
     """An iterator over the messages of some topics: see `AsyncClient.subscribe`. One caller at a time may read it.
 

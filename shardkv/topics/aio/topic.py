@@ -7,6 +7,7 @@ from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.layers.awaitable_context import awaitable_context
+from shardkv.public import public
 from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscription
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
@@ -14,6 +15,7 @@ from shardkv.topics.selection import TopicSelection, to_name
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 
+@public("shardkv")
 class AsyncTopic[Published = Any]:
     """A named stream of messages: see `AsyncClient.topic`. It has no state, so any number of callers may share it.
 

@@ -6,6 +6,7 @@ from typing import Any
 from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.blocking import RawClient
+from shardkv.public import public
 from shardkv.topics.blocking.subscription import TopicSubscription, open_subscription
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
@@ -13,6 +14,7 @@ from shardkv.topics.selection import TopicSelection, to_name
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 
+@public("shardkv")
 class Topic[Published = Any]:
     """A named stream of messages: see `Client.topic`. It has no state, so any number of callers may share it.
 

@@ -28,6 +28,7 @@ from shardkv.layers.contexts import StoreContext
 from shardkv.layers.views import LayerView
 from shardkv.limits import Limits
 from shardkv.locks.lock import Lock
+from shardkv.public import public
 from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import names_of_queues
 from shardkv.tables.blocking.client import TableStore
@@ -59,6 +60,7 @@ LABEL = b"default"
 TICK_S = 1.0
 
 
+@public("shardkv_node.engine")
 class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenance):
     """One ordered map of bytes to bytes, stored in a directory.
 
