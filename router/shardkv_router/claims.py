@@ -14,7 +14,7 @@ from shardkv.errors import FINAL_REFUSALS, ShardKVError, TransactionConflict
 from shardkv.limits import Limits, for_redis_transactions
 from shardkv.topology.coverage import with_epochs
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.parts import Placed, by_node, by_shard
+from shardkv.topology.participants import Placed, by_node, by_shard
 from shardkv.topology.scatter import as_read
 from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
@@ -26,7 +26,7 @@ from shardkv.wire.transactions import (
     ClaimedRows,
     ClaimKind,
     ClaimRequest,
-    Part,
+    ReadWriteSet,
     Release,
     check_key_count,
     fit_into_frame,
@@ -67,14 +67,14 @@ class Claims:
         wait: Wait | None = None
         while True:
             try:
-                parts = by_shard(view(), request.part())
+                participants = by_shard(view(), request.read_write_set())
                 if request.kind is ClaimKind.CHECK:
-                    await self._check(parts, request, answer_by)
+                    await self._check(participants, request, answer_by)
                     return Claimed([])
                 if request.kind is ClaimKind.READ:
-                    return await self._read(parts, request, answer_by)
+                    return await self._read(participants, request, answer_by)
                 aged = replace(request, age_ms=request.age_ms + int(1000 * (self._loop.time() - now)))
-                return Claimed(await self._reserve(parts, aged, answer_by, is_gone))
+                return Claimed(await self._reserve(participants, aged, answer_by, is_gone))
             except ShardKVError as error:
                 if when_to_retry(error, repeatable=True, may_park=True) is Retry.NEVER:
                     raise
@@ -84,9 +84,9 @@ class Claims:
                 if not await self._calls.pause(wait) or is_gone():
                     raise as_read(error) from None
 
-    async def _check(self, parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None) -> None:
-        """Lock all parts, then release them. If each was held until then, all were current at one moment (T16)."""
-        nodes = by_node(parts).values()
+    async def _check(self, participants: Sequence[Placed], request: ClaimRequest, answer_by: float | None) -> None:
+        """Lock all participants, then release them. If each lock has lasted, all were current at one moment (T16)."""
+        nodes = by_node(participants).values()
         lease_ms = min(CHECK_LEASE_MS + len(request.keys) // KEYS_PER_LEASE_MS, LEASE_MS_MAX) if len(nodes) > 1 else 0
         ends_at = self._loop.time() + lease_ms / 1000
         calls = (self._take(placed, request, lease_ms, answer_by) for placed in nodes)
@@ -102,13 +102,17 @@ class Claims:
             raise TransactionConflict(message, detail=detail, hint="Run the transaction again.")
 
     async def _reserve(
-        self, parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None, is_gone: Callable[[], bool]
+        self,
+        participants: Sequence[Placed],
+        request: ClaimRequest,
+        answer_by: float | None,
+        is_gone: Callable[[], bool],
     ) -> _Tickets:
         """Reserve shard by shard in token order, so that no two owners wait for each other (T20)."""
         tickets: _Tickets = []
         self._reserving[request.owner] = tickets
         try:
-            for _, placed in groupby(parts, key=lambda each: each[0].node):
+            for _, placed in groupby(participants, key=lambda each: each[0].node):
                 tickets += await self._take([*placed], request, request.lease_ms, answer_by)
                 if is_gone() or self._reserving.get(request.owner) is not tickets:
                     raise TransactionConflict("The client of a reservation no longer waits for it.")
@@ -123,32 +127,42 @@ class Claims:
     async def _take(
         self, placed: Sequence[Placed], request: ClaimRequest, lease_ms: int, answer_by: float | None
     ) -> _Tickets:
-        """Claim parts that are all on one node."""
+        """Claim participants that are all on one node."""
         shards = [shard for shard, _ in placed]
-        message = _to_node(request, shards, [part for _, part in placed], lease_ms)
+        message = _to_node(request, shards, [participant for _, participant in placed], lease_ms)
         return Claimed.decode(await self._calls.call_once(shards, Op.CLAIM, message, answer_by)).tickets
 
-    async def _read(self, parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None) -> ClaimedRows:
+    async def _read(
+        self, participants: Sequence[Placed], request: ClaimRequest, answer_by: float | None
+    ) -> ClaimedRows:
         """Read the rows of reservations on all their nodes at once, so that they stop their clocks together (T23)."""
         reserved = self._shards_of(request.tickets)
-        if len(reserved) < len(request.tickets) or not {shard.id for shard, _ in parts} <= {one.id for one in reserved}:
+        if len(reserved) < len(request.tickets) or not {shard.id for shard, _ in participants} <= {
+            one.id for one in reserved
+        }:
             return ClaimedRows(is_held=False)
-        answers = await self._read_on_nodes(reserved, parts, request, answer_by)
+        answers = await self._read_on_nodes(reserved, participants, request, answer_by)
         if not all(answer.is_held for answer in answers):
             return ClaimedRows(is_held=False)
         rows = self._joined(answers)
         # A key may be absent because it expired after another node had answered. That node's rows must be as they were.
-        if len(by_node(parts)) > 1 and (request.ranges or len(rows.keys) < len(request.keys)):
-            answers = await self._read_on_nodes([shard for shard, _ in parts], [], request, answer_by)
+        if len(by_node(participants)) > 1 and (request.ranges or len(rows.keys) < len(request.keys)):
+            answers = await self._read_on_nodes([shard for shard, _ in participants], [], request, answer_by)
         return rows if all(answer.is_held for answer in answers) else ClaimedRows(is_held=False)
 
     async def _read_on_nodes(
-        self, shards: Sequence[ShardDocument], parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None
+        self,
+        shards: Sequence[ShardDocument],
+        participants: Sequence[Placed],
+        request: ClaimRequest,
+        answer_by: float | None,
     ) -> list[ClaimedRows]:
-        placed, calls = by_node(parts), []
+        placed, calls = by_node(participants), []
         for node in dict.fromkeys(shard.node for shard in shards):
             own = {shard.id: shard for shard in shards if shard.node == node}
-            message = _to_node(request, [*own.values()], [part for _, part in placed.get(node, ())], request.lease_ms)
+            message = _to_node(
+                request, [*own.values()], [participant for _, participant in placed.get(node, ())], request.lease_ms
+            )
             message.tickets = [(route, ticket) for route, ticket in request.tickets if shard_of(route) in own]
             calls.append(self._calls.call_once([*own.values()], Op.CLAIM, message, answer_by))
         return [*map(ClaimedRows.decode, await gather_all(calls))]
@@ -192,16 +206,16 @@ class Claims:
 
 
 def _to_node(
-    request: ClaimRequest, shards: Sequence[ShardDocument], parts: Sequence[Part], lease_ms: int
+    request: ClaimRequest, shards: Sequence[ShardDocument], participants: Sequence[ReadWriteSet], lease_ms: int
 ) -> ClaimRequest:
-    """Return the request for parts that are all on one node."""
+    """Return the request for participants that are all on one node."""
     return ClaimRequest(
         request.kind,
         request.owner,
-        keys=[*chain.from_iterable(part.read_keys for part in parts)],
-        expected=[*chain.from_iterable(part.expected for part in parts)],
-        exclusive=[*chain.from_iterable(part.keys for part in parts)],
-        ranges=[*dict.fromkeys(chain.from_iterable(part.ranges for part in parts))],
+        keys=[*chain.from_iterable(participant.read_keys for participant in participants)],
+        expected=[*chain.from_iterable(participant.expected for participant in participants)],
+        exclusive=[*chain.from_iterable(participant.keys for participant in participants)],
+        ranges=[*dict.fromkeys(chain.from_iterable(participant.ranges for participant in participants))],
         lease_ms=lease_ms,
         shards=with_epochs(shards),
         age_ms=request.age_ms,

@@ -8,7 +8,8 @@
     start_history       the starts of the nodes, which tell a cluster from its copies
     machines            the machine that an address belongs to
     view, shard_map     `Topology`, all documents at one revision, with indexes
-    scatter, parts      split a request by node, and a transaction by shard
+    scatter, participants
+                        split a request by node, and a transaction by shard
     pages, many_pages   merge the pages of a scan from several nodes; the same for many ranges
     counts              the first step of a count, with one request to each node
     bounds, coverage    check that keys belong to a shard, and that an answer covers its request

@@ -10,7 +10,10 @@ LINES = {
         "> TAKEOVER_REFUSED_S else",
     ),
     "a replica is refilled by a full copy": (f"{NODE}/replication/refill.py", '"snapshot_installed shard'),
-    "a new period restores the locks of a commit": (f"{NODE}/transactions/parts.py", "self._claims.restore(lock)"),
+    "a new period restores the locks of a commit": (
+        f"{NODE}/transactions/participants.py",
+        "self._claims.restore(lock)",
+    ),
     "a node deletes a tablet": (f"{NODE}/shard_changes/reconciler.py", '"tablet_dropped label'),
     "a read waits for the disk": (f"{NODE}/disk_reads.py", "await self.fetch(pieces)"),
     "a write is refused for its size": (f"{NODE}/sizes/admission.py", "return KeyspaceFull("),

@@ -143,11 +143,11 @@ class Stage:
         return sent
 
     def pause_before_commit(self, seconds, *arguments, **options):
-        """All parts are prepared, and the home is frozen."""
+        """All participants are prepared, and the home is frozen."""
         return self.stop_at("home.prepared", lambda node: self.faults.pause(node, seconds), *arguments, **options)
 
     def commit_without_finish(self, seconds, changed, *arguments):
-        """The client has its answer, but the part of `b` hears nothing from the home."""
+        """The client has its answer, but the participant of `b` hears nothing from the home."""
         links = [(self.node_of(self.a), self.node_of(self.b))]
         cut = lambda node: self.faults.cut_links(links, seconds)  # noqa: E731
         assert self.stop_at("home.committed", cut, changed, *arguments).succeeds
@@ -164,7 +164,7 @@ class Stage:
         processes = [each.process for each in self.cluster.machines.values() if each.runs and each.process]
         states = [state for each in processes for state in each._transactions._shards.states.values()]
         claims = sum(len([*queue]) for each in processes for queue in each._committer.claims.queues.values())
-        return claims + sum(len(state.parts) + len(state.running) + len(state.committed) for state in states)
+        return claims + sum(len(state.participants) + len(state.running) + len(state.committed) for state in states)
 
     def expect_no_locks(self, seconds=3):
         expect(scheduler.run(seconds, lambda: not self.locks()), "A lock or record is left.")

@@ -257,7 +257,7 @@ class RepartitionService:
         for shard, tablet in zip(copier.shards, copier.tablets, strict=True):
             if self._context.tablet_of_shard(shard.id) != tablet:
                 raise AttemptFailed(f"Node {self._name} has replaced its copy of shard {shard.id}.")
-            if Slots(self._context.store.tablets.find(tablet)).parts:  # K11
+            if Slots(self._context.store.tablets.find(tablet)).prepared:  # K11
                 raise ShardUnavailable(f"Shard {shard.id} has an unfinished transaction.")
         await until_all(copier.send_changes(), copier.pass_clock())
 

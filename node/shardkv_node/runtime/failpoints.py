@@ -39,14 +39,14 @@ A shard in the replication log, whenever its primary or its in-sync replicas cha
     txn.applied         it was applied, and the node knows that
     primary.starting    a primary starts its epoch, and does not serve yet
 
-A commit, in order. `home` is the primary of its home key, `part` that of another shard. A transaction within one shard
-passes only the first step.
+A commit, in order. `home` is the primary of its home key, `part` that of another participant. A transaction within one
+shard passes only the first step.
 
-    home.locked         the home has locked and checked its part
-    part.prepared       the part is stored, its ticket not sent
+    home.locked         the home has locked and checked its own keys
+    part.prepared       the prepare record is stored, its ticket not sent
     home.prepared       the home has all tickets, and has written nothing
     home.committed      the commit record is stored; neither FINISH nor the reply is sent
-    part.finished       the part is applied, the answer not sent
+    part.finished       its writes are applied, the answer not sent
     home.finished       all shards have answered FINISH; the record is still stored
     home.forgotten      the record is deleted
 

@@ -270,7 +270,7 @@ class KeyspaceSize:
             reply(ExchangedSizes(self._own_uses()))
 
     def _commits_in_progress(self) -> list[asyncio.Future[None]]:
-        """Z9: a transaction is acknowledged before all of its parts are applied, and those may make room."""
+        """Z9: a transaction is acknowledged before all participants have applied it, and they may free space."""
         limit = self.admission.limit
         if limit.evicts and 2 * self.admission.spared_bytes < limit.max_bytes:  # its writes wait for evictions instead
             return []

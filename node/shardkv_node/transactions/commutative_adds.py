@@ -9,7 +9,7 @@ from shardkv.transactions.buffered_write import sum_of
 from shardkv.transactions.footprint import changed
 from shardkv.wire.checks import INCR
 from shardkv.wire.frames import KEEP_TTL
-from shardkv.wire.transactions import Part
+from shardkv.wire.transactions import ReadWriteSet
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, expand_u64, pack_u64
 from shardkv_node.engine.writes.derived import CurrentRow, DependentWrite
 from shardkv_node.engine.writes.write_request import WriteRequest
@@ -20,26 +20,33 @@ SHARED_ADDITIONS_MAX = 100
 
 
 class Addition(NamedTuple):
-    """An INCR row of a part."""
+    """An INCR row of a participant."""
 
     place: int
     amount: bytes
     ttl_ms: int
 
 
-def additions_of(part: Part, read_keys: Collection[bytes]) -> dict[bytes, Addition]:
-    """Return what a part adds to keys that it has not read."""
-    places = (at for at, kind in enumerate(part.kinds) if kind == INCR and part.keys[at] not in read_keys)
+def additions_of(participant: ReadWriteSet, read_keys: Collection[bytes]) -> dict[bytes, Addition]:
+    """Return what a participant adds to keys that it has not read."""
+    places = (at for at, kind in enumerate(participant.kinds) if kind == INCR and participant.keys[at] not in read_keys)
     return {
-        part.keys[at]: Addition(at, part.values[at], part.ttl_ms[at]) for at in islice(places, SHARED_ADDITIONS_MAX)
+        participant.keys[at]: Addition(at, participant.values[at], participant.ttl_ms[at])
+        for at in islice(places, SHARED_ADDITIONS_MAX)
     }
 
 
-def claim_on(parts: Sequence[Part]) -> Claim:
-    """Return what these parts lock together. It is only for comparisons, and has no tablet."""
-    shared = set[bytes]().union(*(part.read_keys for part in parts))
-    exclusive = set[bytes]().union(*(part.keys for part in parts))
-    return Claim(Purpose.LOCK, 0, shared, exclusive, [*dict.fromkeys(span for part in parts for span in part.ranges)])
+def claim_on(participants: Sequence[ReadWriteSet]) -> Claim:
+    """Return what these participants lock together. It is only for comparisons, and has no tablet."""
+    shared = set[bytes]().union(*(participant.read_keys for participant in participants))
+    exclusive = set[bytes]().union(*(participant.keys for participant in participants))
+    return Claim(
+        Purpose.LOCK,
+        0,
+        shared,
+        exclusive,
+        [*dict.fromkeys(span for participant in participants for span in participant.ranges)],
+    )
 
 
 class AddingWrite(DependentWrite):

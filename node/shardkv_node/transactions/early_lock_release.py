@@ -6,7 +6,7 @@ Invariant: while its write may still be applied, its keys are locked in every pe
 
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.transactions.locking import LockedPart
+from shardkv_node.transactions.locking import LockedParticipant
 from shardkv_node.writes.claims.queue import Claim, Purpose
 
 
@@ -15,7 +15,7 @@ class EarlyCommits:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self.undecided: dict[LockedPart, None] = {}
+        self.undecided: dict[LockedParticipant, None] = {}
         context.ownership.on_begin.append(self._lock_again)
 
     def _lock_again(self, period: ServingPeriod) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from math import inf
 
 from shardkv.errors import InvalidArgument, StaleEpoch
-from shardkv.topology.parts import by_shard
+from shardkv.topology.participants import by_shard
 from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import route_of
 from shardkv.wire.transactions import (
@@ -20,7 +20,7 @@ from shardkv.wire.transactions import (
     ClaimedRows,
     ClaimKind,
     ClaimRequest,
-    Part,
+    ReadWriteSet,
     Release,
     fit_into_frame,
     keyspace_replaced,
@@ -28,7 +28,7 @@ from shardkv.wire.transactions import (
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import Locker
-from shardkv_node.transactions.parts import TICKET_BYTES
+from shardkv_node.transactions.participants import TICKET_BYTES
 from shardkv_node.transactions.reserved_reads import ReservedRead
 from shardkv_node.transactions.shards import Shards
 from shardkv_node.writes.claims.queue import Claim, Purpose
@@ -65,25 +65,25 @@ class LeasedClaims:
 
     async def claim(self, connection: ServerConnection, request: ClaimRequest, deadline: float | None) -> Claimed:
         """Take the claims of a request, shard by shard. If one is refused, none is held."""
-        parts, claims, tickets = self._parts_of(request), list[Claim](), list[tuple[int, bytes]]()
+        participants, claims, tickets = self._participants_of(request), list[Claim](), list[tuple[int, bytes]]()
         self._note_request(request.owner)
         is_brief = request.kind is ClaimKind.CHECK and not request.lease_ms
         try:
-            for period, part in parts:
+            for period, participant in participants:
                 if request.kind is ClaimKind.CHECK:
-                    claims.append((await self._locker.lock(period, part, request.owner)).lock)
+                    claims.append((await self._locker.lock(period, participant, request.owner)).lock)
                 else:
-                    claims.append(await self._reserve(connection, period, part, request, deadline))
+                    claims.append(await self._reserve(connection, period, participant, request, deadline))
                 if not is_brief:
                     tickets.append((period.route, self._lease(claims[-1], period, request.lease_ms)))
-            for period, _ in parts if is_brief else ():
+            for period, _ in participants if is_brief else ():
                 period.require_open()
         finally:
-            if len(tickets) < len(parts):
+            if len(tickets) < len(participants):
                 for claim in claims:
                     self._claims.release(claim)
         if is_brief:
-            await self._shards.confirm([period for period, _ in parts])
+            await self._shards.confirm([period for period, _ in participants])
         return Claimed(tickets)
 
     async def read(
@@ -93,17 +93,19 @@ class LeasedClaims:
         self._note_request(request.owner)
         leases = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
         reservations = {lease.period: lease.claim for lease in leases if lease.claim.purpose is Purpose.RESERVATION}
-        parts = self._parts_of(request)
-        if len(leases) < len(request.tickets) or not all(_covers(reservations.get(at), part) for at, part in parts):
+        participants = self._participants_of(request)
+        if len(leases) < len(request.tickets) or not all(
+            _covers(reservations.get(at), participant) for at, participant in participants
+        ):
             return ClaimedRows(is_held=False)
         for lease in leases:
             self._renew(lease, request.lease_ms)
         read = ReservedRead(self._context, request.value_bytes, take_room)
         read.rows.first_id = self._shards.view_of(leases[0].period).first_id if leases else None
-        await read.add([(period, part, reservations[period]) for period, part in parts], deadline)
+        await read.add([(period, participant, reservations[period]) for period, participant in participants], deadline)
         if not all(lease.claim.is_granted for lease in leases):
             return ClaimedRows(is_held=False)
-        await self._shards.confirm([period for period, _ in parts] or reservations)
+        await self._shards.confirm([period for period, _ in participants] or reservations)
         return fit_into_frame(read.rows, self._context.limits)
 
     def _renew(self, lease: _Lease, lease_ms: int) -> None:
@@ -113,7 +115,7 @@ class LeasedClaims:
             lease.timer.cancel()
             lease.timer = self._loop.call_later(lease_ms / 1000, self._run_out, lease.claim)
 
-    def _parts_of(self, request: ClaimRequest) -> list[tuple[ServingPeriod, Part]]:
+    def _participants_of(self, request: ClaimRequest) -> list[tuple[ServingPeriod, ReadWriteSet]]:
         if not request.shards:
             raise InvalidArgument("A claim sent to a node must name its shards.", hint="Send it to a router.")
         periods = {shard: self._ownership.period_at(route_of(shard, epoch)) for shard, epoch in request.shards}
@@ -123,19 +125,25 @@ class LeasedClaims:
         for period in periods.values():
             if self._shards.view_of(period) is not view:
                 raise StaleEpoch("The shards of a claim are not in one keyspace.")
-        return [(periods[shard.id], part) for shard, part in by_shard(view, request.part()) if shard.id in periods]
+        return [
+            (periods[shard.id], participant)
+            for shard, participant in by_shard(view, request.read_write_set())
+            if shard.id in periods
+        ]
 
     async def _reserve(
         self,
         connection: ServerConnection,
         period: ServingPeriod,
-        part: Part,
+        participant: ReadWriteSet,
         request: ClaimRequest,
         deadline: float | None,
     ) -> Claim:
         # Calls that would keep the same row alive take turns here, where they hold nothing, instead of by T26.
-        exclusive = {*part.keys} | await self._locker.keys_expiring_soon(period, part.read_keys)
-        claim = Claim(Purpose.RESERVATION, period.tablet, {*part.read_keys}, exclusive, part.ranges, request.owner)
+        exclusive = {*participant.keys} | await self._locker.keys_expiring_soon(period, participant.read_keys)
+        claim = Claim(
+            Purpose.RESERVATION, period.tablet, {*participant.read_keys}, exclusive, participant.ranges, request.owner
+        )
         claim.called_at = self._loop.time() - request.age_ms / 1000
         self._waiting[claim] = connection
         self._remember(claim)
@@ -206,7 +214,9 @@ class LeasedClaims:
             self._claims.refuse(claim)
 
 
-def _covers(reservation: Claim | None, part: Part) -> bool:
+def _covers(reservation: Claim | None, participant: ReadWriteSet) -> bool:
     if reservation is None:
         return False
-    return {*part.read_keys} <= reservation.shared | reservation.exclusive and {*part.ranges} <= {*reservation.ranges}
+    return {*participant.read_keys} <= reservation.shared | reservation.exclusive and {*participant.ranges} <= {
+        *reservation.ranges
+    }

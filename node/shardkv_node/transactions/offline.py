@@ -1,4 +1,4 @@
-"""Finds the parts and commit records in the files of a store, for `shardkv store inspect`."""
+"""Finds the prepare and commit records in the files of a store, for `shardkv store inspect`."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -17,10 +17,10 @@ from shardkv_node.engine.tables.walk import TableWalk, WalkedBlock
 from shardkv_node.engine.tools.dump import KEYS_SHOWN
 from shardkv_node.engine.tools.inventory import Inventory, gather
 from shardkv_node.engine.tools.walk_log import LogWalk, WalkedGroup
-from shardkv_node.engine.writes.hidden_keys import PART, RECORD, SLOTS_MAX, is_of_transaction, slot_key
-from shardkv_node.transactions.stored import CommitRecord, StoredPart
+from shardkv_node.engine.writes.hidden_keys import PREPARED, RECORD, SLOTS_MAX, is_of_transaction, slot_key
+from shardkv_node.transactions.stored import CommitRecord, PrepareRecord
 
-_LAST_KEY = slot_key(max(PART, RECORD), SLOTS_MAX - 1)
+_LAST_KEY = slot_key(max(PREPARED, RECORD), SLOTS_MAX - 1)
 
 
 def unfinished_transactions(vfs: Vfs, store: str) -> Iterator[dict[str, Any]]:
@@ -36,8 +36,8 @@ def unfinished_transactions(vfs: Vfs, store: str) -> Iterator[dict[str, Any]]:
     for (tablet, key), (_, row) in sorted(newest.items()):
         owner = inventory.tablets.get(inventory.tablets[tablet].records_of)
         where = {"tablet": tablet, "label": text_of((owner and owner.label) or b""), "slot": int.from_bytes(key[-2:])}
-        if row is not None and (letter := key[-3:-2]) in (PART, RECORD):
-            yield {"what": "part" if letter == PART else "commit record", **where, **_described(letter, row)}
+        if row is not None and (letter := key[-3:-2]) in (PREPARED, RECORD):
+            yield {"what": "part" if letter == PREPARED else "commit record", **where, **_described(letter, row)}
 
 
 def _hidden_rows(vfs: Vfs, store: str, inventory: Inventory) -> Iterator[tuple[int, Columns | RowsEntry]]:
@@ -60,14 +60,16 @@ def _described(letter: bytes, row: bytes) -> dict[str, Any]:
         if letter == RECORD:
             record = msgspec.msgpack.decode(row, type=CommitRecord)
             return {"attempt": record.attempt.hex(), "other_shards": len(record.tickets)}
-        part = msgspec.msgpack.decode(row, type=StoredPart)
+        participant = msgspec.msgpack.decode(row, type=PrepareRecord)
     except UNDECODABLE as error:
         return {"problem": str(error)}
     return {
-        "attempt": part.attempt.hex(),
-        "home_key": text_of(part.home_key),
-        "writes": len(part.changes.keys),
-        "reads": len(part.shared) + len(part.expiring),
-        "ranges": len(part.ranges),
-        "keys": [text_of(key) for key in [*part.changes.keys, *part.expiring, *part.shared][:KEYS_SHOWN]],
+        "attempt": participant.attempt.hex(),
+        "home_key": text_of(participant.home_key),
+        "writes": len(participant.changes.keys),
+        "reads": len(participant.shared) + len(participant.expiring),
+        "ranges": len(participant.ranges),
+        "keys": [
+            text_of(key) for key in [*participant.changes.keys, *participant.expiring, *participant.shared][:KEYS_SHOWN]
+        ],
     }

@@ -5,14 +5,14 @@ from collections.abc import Callable, Sequence
 
 from shardkv.limits import for_redis_transactions
 from shardkv.wire.frames import LARGE_BYTES
-from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
+from shardkv.wire.transactions import ClaimedRows, ReadWriteSet, check_key_count
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import LookupStep, fetch_rows, pages_in
 from shardkv_node.writes.claims.queue import Claim, Row
 from shardkv_node.writes.claims.table import conflict_of
 
-ReservedPart = tuple[ServingPeriod, Part, Claim]
+ReservedParticipant = tuple[ServingPeriod, ReadWriteSet, Claim]
 
 
 class ReservedRead:
@@ -31,14 +31,14 @@ class ReservedRead:
         self._bytes_max = min(value_bytes, context.limits.values_bytes_max)
         self.rows = ClaimedRows(is_held=True, keys=[], values=[], versions=[], ttls=[])
 
-    async def add(self, parts: Sequence[ReservedPart], deadline: float | None) -> None:
-        """Read the parts. The rows count only if their reservations are still granted afterwards.
+    async def add(self, participants: Sequence[ReservedParticipant], deadline: float | None) -> None:
+        """Read the participants. The rows count only if their reservations are still granted afterwards.
 
         Raises TransactionConflict if an earlier call keeps one of the rows from expiring, once that has ended.
         """
-        for period, part, reservation in parts:
+        for period, participant, reservation in participants:
             reservation.alive.clear()  # if the read is repeated, its rows are those of the new moment
-            keys = await self._keys_of(period, part)
+            keys = await self._keys_of(period, participant)
             await fetch_rows(self._context, period, keys, needs_values=True)
             step = LookupStep()
             for key in keys:
@@ -46,17 +46,17 @@ class ReservedRead:
                 if step.ends_with(self._read(reservation, key)):
                     await asyncio.sleep(0)
             check_key_count(len(self.rows.keys), for_redis_transactions(self._context.limits))
-        for _, part, reservation in parts:
-            await self._require_expired(part, reservation, deadline)
+        for _, participant, reservation in participants:
+            await self._require_expired(participant, reservation, deadline)
 
-    async def _keys_of(self, period: ServingPeriod, part: Part) -> list[bytes]:
-        """Return the keys of a part, and those in its ranges."""
+    async def _keys_of(self, period: ServingPeriod, participant: ReadWriteSet) -> list[bytes]:
+        """Return the keys of a participant, and those in its ranges."""
         in_ranges: list[bytes] = []
-        for span in part.ranges:
+        for span in participant.ranges:
             async for page in pages_in(self._context, period, span):
                 in_ranges += page.keys
                 check_key_count(len(in_ranges), self._context.limits)
-        return [*dict.fromkeys(part.read_keys + in_ranges)]
+        return [*dict.fromkeys(participant.read_keys + in_ranges)]
 
     def _read(self, reservation: Claim, key: bytes) -> Row | None:
         row = self._store.tablets.find(reservation.tablet).get_row(key)
@@ -75,12 +75,12 @@ class ReservedRead:
         self.rows.ttls.append(max(1, expiry_ms - self._store.time_ms()) if expiry_ms else 0)
         return row
 
-    async def _require_expired(self, part: Part, reservation: Claim, deadline: float | None) -> None:
+    async def _require_expired(self, participant: ReadWriteSet, reservation: Claim, deadline: float | None) -> None:
         """Make sure that no other claim still needs a row that this read has found expired (T26).
 
         After a wait, the other shards have stopped their clocks too long ago. So the caller starts again.
         """
-        holders = self._claims.holders_of_absent_rows(reservation, {*part.read_keys}, part.ranges)
+        holders = self._claims.holders_of_absent_rows(reservation, {*participant.read_keys}, participant.ranges)
         if earlier := self._claims.end_later_calls(holders, reservation.called_at):
             error = conflict_of(reservation)
             self._claims.release(reservation)

@@ -15,7 +15,7 @@ from shardkv_node.engine.writes.hidden_keys import RECORD
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext, called_back
-from shardkv_node.transactions.stored import Slots, StoredPart
+from shardkv_node.transactions.stored import PrepareRecord, Slots
 from shardkv_node.writes.claims.queue import Claim
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_frames import to_reported_error
@@ -27,10 +27,10 @@ Outcome = asyncio.Future[ShardKVError | None]
 
 
 @dataclass(slots=True, eq=False)
-class HeldPart:
-    """A part that is stored, or whose write is queued."""
+class PreparedParticipant:
+    """A participant whose prepare record is stored, or queued for writing."""
 
-    stored: StoredPart
+    stored: PrepareRecord
     slot: int
     size: int
     lock: Claim
@@ -45,12 +45,12 @@ class ShardState:
     def __init__(self, period: ServingPeriod, slots: Slots) -> None:
         self.period = period
         self.slots = slots
-        self.parts: dict[bytes, HeldPart] = {}
+        self.participants: dict[bytes, PreparedParticipant] = {}
         """By ticket."""
         self.running: set[bytes] = set()
         """Attempts of this home that may still commit."""
         self.committed: set[bytes] = set()
-        """Attempts with a commit record, of which some shard has not confirmed its part yet."""
+        """Attempts with a commit record, of which some shard has not confirmed its FINISH yet."""
         self.spent_slots: set[int] = set()
         """Free slots that may still hold a finished record."""
 
@@ -141,8 +141,8 @@ class Shards:
                 raise ShardFenced("The other replicas of the shard did not confirm that this node is its primary.")
 
     def check_invariants(self, period: ServingPeriod) -> None:
-        """Assert that each stored part of a served shard is locked (T7), and that each unfinished commit has its record
-        (T11). For tests. Raises StorageError."""
+        """Assert that each prepare record of a served shard is locked (T7), and that each unfinished commit has its
+        record (T11). For tests. Raises StorageError."""
         state = self.states.get(period)
         queue = self._context.committer.claims.queues.get(period.tablet, ())
         slots = Slots(self._context.store.tablets.find(period.tablet))
@@ -151,15 +151,19 @@ class Shards:
             assert state.committed <= recorded, f"shard {period.shard} has an unfinished commit without a record"
             is_free = state.slots.free_among(RECORD, state.spent_slots) == state.spent_slots
             assert is_free, f"shard {period.shard} is about to delete a record that is in use"
-        for slot, stored in slots.parts.items():
-            part = None if state is None else state.parts.get(stored.ticket)
-            assert part is not None and part.slot == slot, f"shard {period.shard} has forgotten a stored part"
-            lock = part.lock
-            assert lock.is_granted and lock in queue, f"shard {period.shard} has a stored part without a lock"
-            has_writes = lock.exclusive.issuperset(part.stored.changes.keys)
+        for slot, stored in slots.prepared.items():
+            participant = None if state is None else state.participants.get(stored.ticket)
+            assert participant is not None and participant.slot == slot, (
+                f"shard {period.shard} has forgotten a prepare record"
+            )
+            lock = participant.lock
+            assert lock.is_granted and lock in queue, f"shard {period.shard} has a prepare record without a lock"
+            has_writes = lock.exclusive.issuperset(participant.stored.changes.keys)
             has_reads = (lock.shared | lock.exclusive).issuperset(stored.shared) and [*lock.ranges] == stored.ranges
-            assert has_writes and has_reads, f"a lock in shard {period.shard} lacks keys of its part"
-            assert lock.alive.keys() >= {*stored.expiring}, f"a row of a part in shard {period.shard} can expire (T3)"
+            assert has_writes and has_reads, f"a lock in shard {period.shard} lacks keys of its participant"
+            assert lock.alive.keys() >= {*stored.expiring}, (
+                f"a row of a participant in shard {period.shard} can expire (T3)"
+            )
 
     # Splits and merges (T14)
 
@@ -186,10 +190,10 @@ class Shards:
         self._draining.difference_update(shards)
 
     def is_quiet(self, shard: int) -> bool:
-        """Whether a shard has no lock, part or record. Only a period shows what is stored."""
+        """Whether a shard has no lock, prepare record or commit record. Only a period shows what is stored."""
         period = self._context.ownership.period_of(shard)
         if period is None or not period.is_settled:
             return False
         state, queue = self.states.get(period), self._context.committer.claims.queues.get(period.tablet)
         is_locked = queue is not None and any(queue.locks())
-        return not is_locked and (state is None or not (state.parts or state.running or state.committed))
+        return not is_locked and (state is None or not (state.participants or state.running or state.committed))

@@ -24,7 +24,7 @@ class SlowPeers:
         self._last_s[node] = seconds
 
     def note_abandoned(self, node: str) -> None:
-        """Note a PREPARE that its home no longer waits for. Call `note_discarded` when it has left no part."""
+        """Note a PREPARE that its home no longer waits for. Call `note_discarded` once it is aborted."""
         self._abandoned[node] += 1
 
     def note_discarded(self, node: str) -> None:

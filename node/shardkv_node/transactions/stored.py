@@ -1,6 +1,6 @@
 """The hidden rows of transactions, in msgpack, and the slots that they are stored in (engine/writes/hidden_keys.py).
 
-    part     [ticket, attempt, home key, shared keys, ranges, expiring keys, [keys, kinds, values, ttl_ms], prepared_ms,
+    prepare  [ticket, attempt, home key, shared keys, ranges, expiring keys, [keys, kinds, values, ttl_ms], prepared_ms,
               tombstones]
     record   [attempt, [first token of a shard, ticket]*, [clock_ms, prepare_ms] or nil]
     count    a number above all slots in use
@@ -19,14 +19,14 @@ from shardkv.errors import Corruption, Overloaded
 from shardkv.wire.frames import UNDECODABLE, encode
 from shardkv.wire.transactions import CommitTime, Range
 from shardkv_node.engine.tablets.tablet import Tablet
-from shardkv_node.engine.writes.hidden_keys import PART, RECORD, SLOT_COUNT_KEY, SLOTS_MAX, slot_key
+from shardkv_node.engine.writes.hidden_keys import PREPARED, RECORD, SLOT_COUNT_KEY, SLOTS_MAX, slot_key
 
 SLOTS_PER_STEP = 16
 """The count rises in steps, so that it is rarely written."""
 
 
-class PartRows(msgspec.Struct, array_like=True, gc=False):
-    """What a part writes, with its sums computed."""
+class WriteSet(msgspec.Struct, array_like=True, gc=False):
+    """What a participant writes, with its sums computed."""
 
     keys: list[bytes]
     kinds: bytes
@@ -36,7 +36,7 @@ class PartRows(msgspec.Struct, array_like=True, gc=False):
     """Counted from the commit (T35). 0: none. KEEP_TTL: the row keeps its expiry."""
 
 
-class StoredPart(msgspec.Struct, array_like=True, gc=False):
+class PrepareRecord(msgspec.Struct, array_like=True, gc=False):
     """The promise of a shard to apply some changes if their home says so, and the locks that it holds until then."""
 
     ticket: bytes
@@ -45,16 +45,16 @@ class StoredPart(msgspec.Struct, array_like=True, gc=False):
     shared: list[bytes]
     ranges: list[Range]
     expiring: list[bytes]
-    """Keys with a TTL that the part depends on. They do not expire while it is stored (T3)."""
-    changes: PartRows
+    """Keys with a TTL that the participant depends on. They do not expire while it is stored (T3)."""
+    changes: WriteSet
     prepared_ms: int = 0
-    """The time at which it was stored; 0 from 0.4.0. A move shifts it by its position (`shifted_part`)."""
+    """The time at which it was stored; 0 from 0.4.0. A move shifts it by its position (`shifted_prepare_record`)."""
     tombstones: list[bytes] = []
     """The hidden keys that record its deleted ranges, if the shard has a loss (T56)."""
 
 
 class CommitRecord(msgspec.Struct, array_like=True, gc=False):
-    """The proof that an attempt has committed, kept until all other shards have applied their parts."""
+    """The proof that an attempt has committed, kept until all other shards have applied their writes."""
 
     attempt: bytes
     tickets: list[tuple[int | bytes, bytes]]
@@ -70,7 +70,7 @@ class Slots:
         self._count = 0 if count is None else self._decode(count, int)
         self._count_is_stored = True
         self._free: dict[bytes, list[int]] = {}
-        self.parts = self._load(PART, StoredPart)
+        self.prepared = self._load(PREPARED, PrepareRecord)
         self.records = self._load(RECORD, CommitRecord)
         """The rows that were stored when the period began, by slot."""
 
@@ -90,7 +90,7 @@ class Slots:
                 "Bad row of a transaction", path=path, offset=0, expected=kind.__name__, got=error
             ) from None
 
-    def take(self, letter: bytes, row: StoredPart | CommitRecord) -> tuple[int, dict[bytes, bytes | None]]:
+    def take(self, letter: bytes, row: PrepareRecord | CommitRecord) -> tuple[int, dict[bytes, bytes | None]]:
         """Return the lowest free slot, and the hidden rows that store `row` in it. Raises Overloaded."""
         if not self._free[letter]:
             if self._count == SLOTS_MAX:
@@ -118,5 +118,5 @@ class Slots:
 
 
 def has_slots(tablet: Tablet) -> bool:
-    """Return whether a tablet has ever stored a part or record."""
+    """Return whether a tablet has ever stored a prepare or commit record."""
     return tablet.records is not None and tablet.records.get(SLOT_COUNT_KEY) is not None

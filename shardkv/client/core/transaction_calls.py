@@ -14,7 +14,7 @@ from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.client.core.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.topology.coverage import with_epochs
-from shardkv.topology.parts import by_shard
+from shardkv.topology.participants import by_shard
 from shardkv.topology.view import KeyspaceView
 from shardkv.transactions.pinned_rows import PinnedRequest
 from shardkv.wire.checks import DELETE, INCR, PUT
@@ -76,11 +76,11 @@ class ClaimCall(_EndsWithConflict):
 
     def request_to_node(self, view: KeyspaceView) -> NodeRequest | None:
         claim = self._message
-        parts = by_shard(view, claim.part())
-        shards = [shard for shard, _ in parts]
+        participants = by_shard(view, claim.read_write_set())
+        shards = [shard for shard, _ in participants]
         if len({shard.node for shard in shards}) != 1:
             return None
-        if not {route for route, _ in claim.tickets} <= {part.route for _, part in parts}:
+        if not {route for route, _ in claim.tickets} <= {participant.route for _, participant in participants}:
             return None  # the leases of other shards must start again too
         return shards[0].node, call_frame(Op.CLAIM, replace(claim, shards=with_epochs(shards)))
 

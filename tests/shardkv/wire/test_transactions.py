@@ -1,4 +1,4 @@
-"""The frame of a commit, and its parts."""
+"""The frame of a commit, and its participants."""
 
 import random
 
@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from shardkv.errors import BatchTooLarge, RequestError
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.parts import by_shard
+from shardkv.topology.participants import by_shard
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.checks import DELETE, INCR, PUT, check_write
 from shardkv.wire.frames import KEEP_TTL, decode_request, encode
-from shardkv.wire.transactions import Part, check_commit, commit_frame, is_commit
+from shardkv.wire.transactions import ReadWriteSet, check_commit, commit_frame, is_commit
 
 CHANGES = {b"m": (PUT, b"v", 5), b"b": (INCR, b"-1", KEEP_TTL), b"x": (DELETE, b"", 0)}
 FRAME = commit_frame(CHANGES, {b"m": 7, b"c": 0}, [(b"", b"d"), (b"l", None), (b"z", b"")], bytes(24))
@@ -22,10 +22,12 @@ def test_each_shard_gets_its_reads_writes_and_ranges():
     bounds = [b"", b"k", b"w", None]
     view = KeyspaceView("k", "range", [ShardDocument(n, "k", *bounds[n : n + 2], 1, "node") for n in range(3)])
     assert is_commit(FRAME) and FRAME.keys[0] == b"b"
-    assert [part for _, part in by_shard(view, check_commit(decode_request(encode(FRAME)), DEFAULT_LIMITS))] == [
-        Part(view.routes[0], [b"c"], [0], [(b"", b"d")], [b"b"], [INCR], [b"-1"], [KEEP_TTL]),
-        Part(view.routes[1], [b"m"], [7], [(b"l", None)], [b"m"], [PUT], [b"v"], [5]),
-        Part(view.routes[2], [], [], [(b"l", None)], [b"x"], [DELETE], [b""], [0]),
+    assert [
+        participant for _, participant in by_shard(view, check_commit(decode_request(encode(FRAME)), DEFAULT_LIMITS))
+    ] == [
+        ReadWriteSet(view.routes[0], [b"c"], [0], [(b"", b"d")], [b"b"], [INCR], [b"-1"], [KEEP_TTL]),
+        ReadWriteSet(view.routes[1], [b"m"], [7], [(b"l", None)], [b"m"], [PUT], [b"v"], [5]),
+        ReadWriteSet(view.routes[2], [], [], [(b"l", None)], [b"x"], [DELETE], [b""], [0]),
     ]
 
 
@@ -54,11 +56,15 @@ def test_a_damaged_frame_is_refused_or_is_a_valid_transaction():
         column[place : place + rng.choice([1, 1, 1, 0, 9])] = rng.sample(choices[name], rng.choice([1, 1, 1, 0]))
         frame = replace(FRAME, **{name: bytes(column) if name == "kinds" else column})
         try:
-            part = check_commit(frame, DEFAULT_LIMITS)
+            participant = check_commit(frame, DEFAULT_LIMITS)
         except RequestError:
             refused += 1
             continue
-        assert part.is_consistent() and frame.keys[0] in part.keys and len({*part.keys}) == len(part.keys)
-        assert all(part.keys + part.read_keys) and min(part.expected, default=0) >= 0
-        assert {*part.kinds} <= {PUT, DELETE, INCR} and max(part.ttl_ms) < 1 << 60
+        assert (
+            participant.is_consistent()
+            and frame.keys[0] in participant.keys
+            and len({*participant.keys}) == len(participant.keys)
+        )
+        assert all(participant.keys + participant.read_keys) and min(participant.expected, default=0) >= 0
+        assert {*participant.kinds} <= {PUT, DELETE, INCR} and max(participant.ttl_ms) < 1 << 60
     assert 500 < refused < 1400

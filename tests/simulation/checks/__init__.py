@@ -7,7 +7,7 @@ progress            no call fails on a calm cluster
 node_checks         a write is synced, and applied once
 recovered_rows      a power loss takes only the last writes of a tablet
 replica_checks      reads are confirmed afterward; a restart now would lose no batch
-lock_checks         a part that a new period loads has all its locks
+lock_checks         a prepare record that a new period loads has all its locks
 invariants          calls the checkers of a node after each of its steps
 jobs                a job that is done has had its effect, and an automatic one has a reason
 heirs               the shards of a split or merge keep what was known, and their copies exist

@@ -1,7 +1,7 @@
 """Calls the checkers of a node after each of its steps, so that a fault shows where it starts, and needs no luck.
 
-They cover the committer with its lanes and claims, the replicas, the stored parts of transactions, the histories, and
-the sizes of shards.
+They cover the committer with its lanes and claims, the replicas, the prepare records of transactions, the histories,
+and the sizes of shards.
 """
 
 from contextlib import suppress

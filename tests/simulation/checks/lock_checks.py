@@ -1,48 +1,48 @@
-"""The check that a new period locks a stored part as its first period did (T7).
+"""The check that a new period locks a prepare record as its first period did (T7).
 
-A client notices a lock that is missing only if it writes just that key in the moment after a failover. And few parts
-meet one, so each part is also restored on the side as soon as it is stored.
+A client notices a lock that is missing only if it writes just that key in the moment after a failover. And few
+participants meet one, so each participant is also restored on the side as soon as it is stored.
 """
 
 from copy import copy
 from types import SimpleNamespace
 
-from shardkv_node.transactions.parts import Parts
+from shardkv_node.transactions.participants import Participants
 from tests.simulation.world import scheduler
 
 
 def check_restored_locks():
-    """Requires a story without accepted losses, which can take keys away from a part."""
-    store, restore = Parts._store, Parts.restore
+    """Requires a story without accepted losses, which can take keys away from a participant."""
+    store, restore = Participants._store, Participants.restore
     first_locks = {}
 
-    def noting_store(parts, request, locked, ticket):
+    def noting_store(participants, request, locked, ticket):
         first_locks[ticket] = _covered_by(locked.lock)
-        outcome = store(parts, request, locked, ticket)
-        stored = parts._shards.state_of(locked.period).parts[ticket].stored
-        expect_lock(stored, rehearse(parts, locked.period, stored))
+        outcome = store(participants, request, locked, ticket)
+        stored = participants._shards.state_of(locked.period).participants[ticket].stored
+        expect_lock(stored, rehearse(participants, locked.period, stored))
         return outcome
 
-    def rehearse(parts, period, stored):
-        locks, stand_in = [], copy(parts)
+    def rehearse(participants, period, stored):
+        locks, stand_in = [], copy(participants)
         stand_in._claims = SimpleNamespace(restore=locks.append)
-        stand_in._hold = lambda state, part: None
+        stand_in._hold = lambda state, participant: None
         with scheduler.stopped_clock():
-            restore(stand_in, SimpleNamespace(period=period, slots=SimpleNamespace(parts={0: copy(stored)})))
+            restore(stand_in, SimpleNamespace(period=period, slots=SimpleNamespace(prepared={0: copy(stored)})))
         return locks[0]
 
     def expect_lock(stored, lock):
         if missing := first_locks[stored.ticket] - (_covered_by(lock) if lock else set()):
-            scheduler.found(f"The lock of a restored part lacks {sorted(missing, key=str)}.")
+            scheduler.found(f"The lock of a restored participant lacks {sorted(missing, key=str)}.")
 
-    def checked_restore(parts, state):
-        restore(parts, state)
-        for stored in state.slots.parts.values():
-            part = state.parts.get(stored.ticket)
-            expect_lock(stored, part.lock if part and part.lock.is_granted else None)
+    def checked_restore(participants, state):
+        restore(participants, state)
+        for stored in state.slots.prepared.values():
+            participant = state.participants.get(stored.ticket)
+            expect_lock(stored, participant.lock if participant and participant.lock.is_granted else None)
 
-    Parts._store = noting_store
-    Parts.restore = checked_restore
+    Participants._store = noting_store
+    Participants.restore = checked_restore
 
 
 def _covered_by(lock):

@@ -114,7 +114,7 @@ class NodeChecks:
 
 
 def _is_step_of_a_commit(write):
-    """Whether it stores a part or a commit record, or applies a part (T6)."""
+    """Whether it stores a prepare record or a commit record, or applies a prepare record (T6)."""
     return write.sync or bool(write.hidden and (write.keys or any(write.hidden.values())))
 
 

@@ -14,11 +14,11 @@ from shardkv_node.shard_changes.change_task import SplitMergeTask
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.replica_changes import ReplicaSplitMerge
 from shardkv_node.snapshots.cuts import HeldCut
-from shardkv_node.transactions import home, locking, parts
+from shardkv_node.transactions import home, locking, participants
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.leased_claims import LeasedClaims
 from shardkv_node.transactions.locking import Locker
-from shardkv_node.transactions.parts import Parts
+from shardkv_node.transactions.participants import Participants
 from shardkv_node.transactions.reserved_reads import ReservedRead
 from shardkv_node.transactions.shards import Shards
 from shardkv_node.transactions.slow_peers import SlowPeers
@@ -32,9 +32,9 @@ def _returns(function, value):
 
 
 TORN, TWICE, MISSED = "is torn", "applied twice", "misses an acknowledged commit"
-LOCKED, OUTDATED = "writes_wait_for_what_a_part_has_read", "outdated_reads_are_refused"
+LOCKED, OUTDATED = "writes_wait_for_what_a_participant_has_read", "outdated_reads_are_refused"
 SWAP = "keyspace_is_replaced_during_an_attempt"
-LATE_TTL = "ttls_start_at_the_commit_although_a_part_is_late"
+LATE_TTL = "ttls_start_at_the_commit_although_a_participant_is_late"
 EXPIRY, BETWEEN = "rows_expire_between_prepare_and_finish", "reads_come_between_commit_and_finish"
 AGAIN, DEPOSED = "commit_is_sent_again", "deposed_primary_confirms_nothing"
 FROZEN, ENDING = "client_freezes_with_many_reservations", "reservations_end_with_their_request_or_period"
@@ -46,9 +46,9 @@ IN_DOUBT, LINGERS = "waiters_for_a_commit_in_doubt_let_others_pass", "finish_sha
 _DRAIN = "await self._context.transactions.drain(self.step.shards)"
 
 COMMIT_REMOVALS = {
-    "T1/reads": (LOCKED, "lock of a key", (Locker.lock, "{*part.read_keys}", "set()")),
-    "T1/ranges": (LOCKED, "lock of a range", (Locker.lock, "part.ranges, owner", "[], owner")),
-    "T1/writes": (BETWEEN, MISSED, (Locker.lock, "{*part.keys}", "set()")),
+    "T1/reads": (LOCKED, "lock of a key", (Locker.lock, "{*participant.read_keys}", "set()")),
+    "T1/ranges": (LOCKED, "lock of a range", (Locker.lock, "participant.ranges, owner", "[], owner")),
+    "T1/writes": (BETWEEN, MISSED, (Locker.lock, "{*participant.keys}", "set()")),
     "T2/versions": (OUTDATED, "outdated read commits", _returns(Locker._check_versions, None)),
     "T2/phantoms": (OUTDATED, "phantom commits", _returns(Locker._check_range, None)),
     "T2/sums": (EXPIRY, "counter restarts", (Locker._compute, "if row is None else row[0]", "")),
@@ -59,7 +59,7 @@ COMMIT_REMOVALS = {
     "T3/restored": (
         "overdue_part_is_served_again_after_a_restart",
         "reads as expired",
-        (Parts.restore, "in stored.expiring", "in ()"),
+        (Participants.restore, "in stored.expiring", "in ()"),
     ),
     "T3/shared": (
         "far_off_ttl_delays_no_reader",
@@ -84,7 +84,11 @@ COMMIT_REMOVALS = {
         "loses its place",
         (ClaimTable._limit_wait, "claim.is_in_doubt or", "True or"),
     ),
-    "T4/in-flight": ("put_is_in_flight_when_a_part_is_checked", "is lost", _returns(ClaimTable._wait_for_group, None)),
+    "T4/in-flight": (
+        "put_is_in_flight_when_a_participant_is_checked",
+        "is lost",
+        _returns(ClaimTable._wait_for_group, None),
+    ),
     "T5/reads": (BETWEEN, "A get misses", _returns(LockWait.locked_rows, {})),
     "T5/many scans": (BETWEEN, "many ranges", (ManyScans._answer, "if self._claims.queues:", "if False:")),
     "T5/scans": (BETWEEN, "A scan misses", _returns(LockWait.for_range, None)),
@@ -94,12 +98,12 @@ COMMIT_REMOVALS = {
         "can starve",
         (ClaimQueue.locks_for_reads, "lock.number <= since", "True"),
     ),
-    "T6/part": ("power_fails_on_a_prepared_part", TORN, (Parts._store, ", sync=True", "")),
+    "T6/part": ("power_fails_on_a_prepared_participant", TORN, (Participants._store, ", sync=True", "")),
     "T6/record": ("power_fails_on_the_home", TORN, (Home._write, "hidden, hidden is not None", "hidden, False")),
-    "T6/finish": ("power_fails_on_a_finished_part", TORN, (Parts._end, "bool(write.keys)", "False")),
-    "T7/loaded": ("part_is_served_again_after_a_restart", MISSED, _returns(Parts.restore, None)),
+    "T6/finish": ("power_fails_on_a_finished_participant", TORN, (Participants._end, "bool(write.keys)", "False")),
+    "T7/loaded": ("participant_is_served_again_after_a_restart", MISSED, _returns(Participants.restore, None)),
     "T7/earlier-writes": (
-        "period_ends_while_a_part_is_synced",
+        "period_ends_while_a_participant_is_synced",
         TORN,
         (Reconciler._serve, "self._context.committer.writes_hidden_rows(tablet)", "False"),
     ),
@@ -130,32 +134,44 @@ COMMIT_REMOVALS = {
     "T10/final": (AGAIN, "late copy commits", (Home._refuse, "is_final(error)", "False")),
     "T10/repeat": (AGAIN, TWICE, (Home._commit_across, "if write.is_repeat:", "if False:")),
     "T10/whole": (AGAIN, TWICE, (home._with_id, "frame.again, True", "frame.again, False")),
-    "T11/ticket": ("prepare_and_finish_arrive_twice", TWICE, (parts._parts_of, "if ticket is None:", "if True:")),
+    "T11/ticket": (
+        "prepare_and_finish_arrive_twice",
+        TWICE,
+        (participants._participants_of, "if ticket is None:", "if True:"),
+    ),
     "T11/repeated": ("finish_is_lost", TORN, (Home._finish, "if not left:", "if True:")),
     "T11/resumed": ("home_restarts_with_a_record", TORN, _returns(Home.restore, None)),
-    "T11/confirmed": (DEPOSED, "part that it lacks", (Parts.finish, "if absent:", "if False:")),
+    "T11/confirmed": (DEPOSED, "prepare record that it lacks", (Participants.finish, "if absent:", "if False:")),
     "T12/reserve": (
         "disk_fills_between_prepare_and_finish",
         "is left",
-        (Parts._end, "bool(write.keys), True", "bool(write.keys), False"),
+        (Participants._end, "bool(write.keys), True", "bool(write.keys), False"),
     ),
-    "T12/size": ("node_holds_too_many_parts", "too many parts", (Parts._store, "> STORED_BYTES_MAX", "< 0")),
-    "T13/ask": ("home_stays_down", "is left", _returns(Parts._ask, None)),
+    "T12/size": (
+        "node_holds_too_many_participants",
+        "too many prepare records",
+        (Participants._store, "> STORED_BYTES_MAX", "< 0"),
+    ),
+    "T13/ask": ("home_stays_down", "is left", _returns(Participants._ask, None)),
     "T13/running": (
-        "part_asks_while_another_is_slow",
+        "participant_asks_while_another_is_slow",
         TORN,
         (Home.answer, "request.attempt in state.running", "False"),
     ),
     "T13/record": (
-        "part_asks_while_the_home_has_an_old_route",
+        "participant_asks_while_the_home_has_an_old_route",
         TORN,
         (Home.answer, "request.attempt in state.committed", "False"),
     ),
     "T13/confirmed": (DEPOSED, "attempt dead", (Home.answer, "await self._shards.confirm([period])", "pass")),
-    "T14/split": ("range_split_meets_a_part", TORN, (SplitMergeTask._rewrite_after, "await last_rows()", "pass")),
-    "T14/replicas": ("replicated_split_meets_a_part", TORN, (ReplicaSplitMerge._fence, _DRAIN, "pass")),
+    "T14/split": (
+        "range_split_meets_a_participant",
+        TORN,
+        (SplitMergeTask._rewrite_after, "await last_rows()", "pass"),
+    ),
+    "T14/replicas": ("replicated_split_meets_a_participant", TORN, (ReplicaSplitMerge._fence, _DRAIN, "pass")),
     "T14/engine": (
-        "merge_meets_a_part",
+        "merge_meets_a_participant",
         "refuses the FINISH",
         (SplitMergeTask._rewrite_after, "await last_rows()", "pass"),
         (SplitMergeTask._rewrite, "await self._fence()", f"{_DRAIN}; await self._fence()"),
@@ -179,7 +195,7 @@ COMMIT_REMOVALS = {
     "T36": ("overlapping_reads_meet_writes", "not repeatable", _returns(Footprint._require_found_keys, None)),
     "T37/reads": (SWAP, "before a read", _returns(AttemptReads.require_one_keyspace, None)),
     "T37/keys": (SWAP, "a check of keys", (AttemptReads._check, " | WANT_FIRST_IDS", "")),
-    "T37/ranges": (SWAP, "a check of a range", (LeasedClaims._parts_of, "raise keyspace_replaced()", "pass")),
+    "T37/ranges": (SWAP, "a check of a range", (LeasedClaims._participants_of, "raise keyspace_replaced()", "pass")),
     "T37/snapshot": (SWAP, "before a snapshot", (AttemptReads.pin, "self._pinned.first_id", "None")),
     "T37/commit": (SWAP, "before the commit", (Home.commit, "raise keyspace_replaced()", "pass")),
     "T37/reserved": (SWAP, "reserved rows", (ClusterBackend.reserve, "rows.first_id", "None")),
@@ -202,7 +218,7 @@ COMMIT_REMOVALS = {
     "T20/release": (ENDS_EARLY, "A call has ended", (Retries.end, "self._backend.release()", "()")),
     "T20/cancel": (ENDS_EARLY, "A call has ended", (Retries._reserve, "except BaseException:", "except ():")),
     "T20/expiring": (COUNTING, "do not take turns", _returns(Locker.keys_expiring_soon, "set()")),
-    "T21/lingers": (LINGERS, "groups on a participant", _returns(Parts._is_awaited, True)),
+    "T21/lingers": (LINGERS, "groups on a participant", _returns(Participants._is_awaited, True)),
     "T21/awaited": (LINGERS, "FINISH that lingers", _returns(ClaimTable.note_waiter, None)),
     "T22/used": ("old_keys_are_read_in_one_round", "2 rounds instead of 1", _returns(OldKeys.cover, False)),
     "T22": (
@@ -215,7 +231,7 @@ COMMIT_REMOVALS = {
     "T23/passed-on": (OVERDUE, "expiry is a conflict", _returns(Locker._take_over_rows, None)),
     "T23/renewed": (RUN_OUT, "does not restart", _returns(LeasedClaims._renew, None)),
     "T23/once": (RUN_OUT, "renewed twice", (LeasedClaims._renew, "if not lease.is_renewed", "if True")),
-    "T23/again": (RUN_OUT, "two moments", (Claims._read, "if len(by_node(parts)) > 1 and", "if False and")),
+    "T23/again": (RUN_OUT, "two moments", (Claims._read, "if len(by_node(participants)) > 1 and", "if False and")),
     "T23/confirmed": (
         "deposed_primary_returns_no_reserved_rows",
         "without the followers",
@@ -242,12 +258,20 @@ COMMIT_REMOVALS = {
         "fails while keys expire",
         (ClusterBackend.reserve, "if self._open_scans:", "if False:"),
     ),
-    "T35/commit": (LATE_TTL, "TTLs of a commit differ", (Parts._end, "time is not None and prepared_ms", "False")),
-    "T35/clocks": (LATE_TTL, "TTLs of a commit differ", (Parts._end, "on_clock_of_part(prepared_ms)", "clock_ms")),
+    "T35/commit": (
+        LATE_TTL,
+        "TTLs of a commit differ",
+        (Participants._end, "time is not None and prepared_ms", "False"),
+    ),
+    "T35/clocks": (
+        LATE_TTL,
+        "TTLs of a commit differ",
+        (Participants._end, "on_clock_of_participant(prepared_ms)", "clock_ms"),
+    ),
     "T35/move": (
-        "part_with_a_ttl_moves_to_a_clock_that_is_ahead",
+        "participant_with_a_ttl_moves_to_a_clock_that_is_ahead",
         "A move changes a TTL",
-        (hidden_keys.shifted_part, "+= by_ms", "+= 0"),
+        (hidden_keys.shifted_prepare_record, "+= by_ms", "+= 0"),
     ),
     "T28": (IN_DOUBT, "that does not have it", _returns(ClaimTable.set_doubt, None)),
 }

@@ -4,7 +4,7 @@ from shardkv_node.engine.writes import history
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.transactions.home import Home
-from shardkv_node.transactions.parts import Parts
+from shardkv_node.transactions.participants import Participants
 from shardkv_node.watch import history_manager
 from shardkv_node.writes.claims.queue import ClaimQueue
 from shardkv_node.writes.claims.table import ClaimTable
@@ -17,7 +17,7 @@ from tests.simulation.removals.lag import WAITS
 from tests.simulation.removals.watches import RESTARTS
 
 _WRITES = "ledger_on_three_replicas"
-_RESTORED = "part_is_served_again_after_a_restart"
+_RESTORED = "participant_is_served_again_after_a_restart"
 
 _BUGS = {
     "queue": (_WRITES, "a queue has a wrong size", (WriteQueue._count_out, "-= item.size", "-= 0")),
@@ -31,7 +31,7 @@ _BUGS = {
     "primary": (_WRITES, "node-", (Primary._is_replicated, "in leader.required", "in leader.required[1:]")),
     "claims": (HOT, "two claims hold", (ClaimQueue._decide, "if blocker is not None:", "if False:")),
     "waiters": (LOCKED, "a WRITE waits", (ClaimTable.note_change, "self._changed[tablet] = None", "pass")),
-    "parts": (_RESTORED, "a lock in shard", (Parts.restore, "{*stored.changes.keys}", "set()")),
+    "parts": (_RESTORED, "a lock in shard", (Participants.restore, "{*stored.changes.keys}", "set()")),
     "records": (_RESTORED, "shard", (Home._start_finishing, "calls = ", "self._forget(state, slot); calls = ")),
     "history": (RESTARTS, "the history has another put", (history._changes_by_tablet, "rows.values,", "rows.keys,")),
     "recording": (RESTARTS, "shard", (history_manager._may_have_rows, "return bool(", "return False and (")),

@@ -60,9 +60,9 @@ KIND_REMOVALS = {
         (_TARGET.pass_clock, "if must_agree and", "if False and"),
     ),
     "K11": (
-        "kind_changes_beside_a_prepared_part",
+        "kind_changes_beside_a_prepared_participant",
         "The transaction is torn",
         (_SERVICE._drain, "transactions.is_quiet", "bool"),
-        (_SERVICE._send_last_rows, "Slots(self._context.store.tablets.find(tablet)).parts", "False"),
+        (_SERVICE._send_last_rows, "Slots(self._context.store.tablets.find(tablet)).prepared", "False"),
     ),
 }

@@ -29,7 +29,7 @@ LOSS_REMOVALS = {
     ),
     "F8/deletes": (RESHAPED, "deleted since", (Catalog.keeps_deletes, "return self", "return False and self")),
     "F8/ranges": (RESHAPED, "deleted since", (TabletUnderlay._deleted_ranges, ", *found", ",")),
-    "T56/ranges": (RESHAPED, "deleted since", (Locker.lock_to_commit, "if part.deleted_ranges:", "if False:")),
+    "T56/ranges": (RESHAPED, "deleted since", (Locker.lock_to_commit, "if participant.deleted_ranges:", "if False:")),
     "T56/keys": (RESHAPED, "deleted since", (Home._delete_lost_keys, "if absent:", "if False:")),
     "F8/older": (
         "shard_continues_from_a_replica_that_was_behind",

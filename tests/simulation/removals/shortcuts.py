@@ -9,7 +9,7 @@ from shardkv_node.service import NodeService
 from shardkv_node.transactions import commutative_adds, home
 from shardkv_node.transactions.early_lock_release import EarlyCommits
 from shardkv_node.transactions.home import Home
-from shardkv_node.transactions.parts import Parts
+from shardkv_node.transactions.participants import Participants
 from shardkv_node.writes.committer import Committer
 from tests.simulation.removals.commits import _returns
 
@@ -43,11 +43,15 @@ SHORTCUT_REMOVALS = {
     ),
     "T38/lock-on-key": (*LATER_LOCK, (NodeService._read, "wait is None or", "True or")),
     "T38/lock-in-range": (*LATER_LOCK, (NodeService._make_page, "is_moment = is_one_step", "is_moment = True")),
-    "T39/used": ("shards_that_are_only_read_store_nothing", "only read writes", _returns(Parts._needs_row, True)),
+    "T39/used": (
+        "shards_that_are_only_read_store_nothing",
+        "only read writes",
+        _returns(Participants._needs_row, True),
+    ),
     "T39/one-written": (
         "read_shard_checks_before_a_written_one_is_locked",
         PASSED,
-        (home._may_commit_early, " or any(part.keys for _, part in others)", ""),
+        (home._may_commit_early, " or any(participant.keys for _, participant in others)", ""),
     ),
     "T39/absent": (
         "key_moves_between_the_checks_of_two_nodes",
@@ -57,16 +61,16 @@ SHORTCUT_REMOVALS = {
     "T39/synced": (
         "read_shard_loses_its_power_after_the_commit",
         "outlives the row",
-        (Parts._needs_row, " or not is_synced", ""),
+        (Participants._needs_row, " or not is_synced", ""),
     ),
     "T39/confirmed": (
         "deposed_primary_confirms_nothing",
         "accepts an outdated read",
-        (Parts.prepare, "if not must_store:", "if False:"),
+        (Participants.prepare, "if not must_store:", "if False:"),
     ),
     "T40/stuck": ("early_commit_is_stuck_on_full_disks", PASSED, _returns(EarlyCommits._lock_again, None)),
     "T40/partly": (
-        "early_commit_with_one_stored_part_is_stuck",
+        "early_commit_with_one_stored_participant_is_stuck",
         PASSED,
         (Home._commit_across, "len(tickets) < len(others)", "False"),
     ),

@@ -68,7 +68,7 @@ def drop_beside_watches_snapshots_and_retries():
     return s.end()
 
 
-def drop_meets_a_prepared_part():
+def drop_meets_a_prepared_participant():
     s = _stage()
     s.commit_without_finish(1.2, {s.a + b"1": put(b"1"), s.b + b"gone": put(b"1"), s.b + b"kept": put(b"1")})
     _drop(s, s.b + b"gone")

@@ -78,15 +78,15 @@ def writers_of_one_shard_read_the_others():
 
 def _delay_prepare(s, key, seconds):
     """The next PREPARE reaches the node of a key late, and other requests overtake it."""
-    parts = s.cluster.machines[s.node_of(key)].process._transactions._parts
-    lock = parts._locker.lock_to_commit
+    participants = s.cluster.machines[s.node_of(key)].process._transactions._participants
+    lock = participants._locker.lock_to_commit
 
     async def lock_late(*arguments, **options):
-        parts._locker.lock_to_commit = lock
+        participants._locker.lock_to_commit = lock
         await asyncio.sleep(seconds)
         return await lock(*arguments, **options)
 
-    parts._locker.lock_to_commit = lock_late
+    participants._locker.lock_to_commit = lock_late
 
 
 def key_moves_between_the_checks_of_two_nodes():
@@ -140,7 +140,7 @@ def early_commit_is_stuck_on_full_disks():
     return _expect_only_its_keys_blocked(s, {s.b: s.db.put(s.b, b"old")})
 
 
-def early_commit_with_one_stored_part_is_stuck():
+def early_commit_with_one_stored_participant_is_stuck():
     s = Stage(3)
     return _expect_only_its_keys_blocked(s, {s.b: s.db.put(s.b, b"old"), s.c: s.db.put(s.c, b"lease", 600_000)})
 

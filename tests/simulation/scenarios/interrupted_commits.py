@@ -1,4 +1,4 @@
-"""A commit is interrupted at each of its steps, or its shards change hands while a part waits for its FINISH."""
+"""A commit is interrupted at each of its steps, or its shards change hands while a participant waits for its FINISH."""
 
 from functools import partial
 
@@ -80,7 +80,7 @@ def replicas_freeze_at_each_step():
     return _interrupt_everywhere(3, "pause")
 
 
-def _with_waiting_part(replicas, change, *, nodes=3):
+def _with_waiting_participant(replicas, change, *, nodes=3):
     """The commit is acknowledged. The home cannot learn where `b` is served until the change is over."""
     s = Stage(replicas, nodes=nodes)
     home = s.node_of(s.a)
@@ -113,20 +113,20 @@ def _move(s):
     s.faults.cut_links([(s.node_of(s.a), s.node_of(s.b))], FOREVER_S)
 
 
-def part_moves():
-    return _with_waiting_part(1, _move)
+def participant_moves():
+    return _with_waiting_participant(1, _move)
 
 
-def part_fails_over():
+def participant_fails_over():
     def fail_over(s):
         old = s.node_of(s.b)
         s.faults.kill(old, FOREVER_S)
         s.story.wait(lambda: s.node_of(s.b) != old)
 
-    return _with_waiting_part(3, fail_over)
+    return _with_waiting_participant(3, fail_over)
 
 
-def part_is_refilled_and_then_served():
+def participant_is_refilled_and_then_served():
     def refill(s):
         primary, survivor, refilled = s.node_of(s.b), s.node_of(s.a), s.node_of(s.c)
         s.faults.lose_disk(refilled, 0.1)
@@ -135,24 +135,24 @@ def part_is_refilled_and_then_served():
         s.admin.wait_job(s.admin.move_shard(s.shard_of(s.b).id, refilled).id)
         assert s.node_of(s.b) not in (primary, survivor)
 
-    return _with_waiting_part(3, refill)
+    return _with_waiting_participant(3, refill)
 
 
-def part_loses_its_replicas():
-    return _with_waiting_part(3, lambda s: s.admin.wait_job(s.admin.set_replicas("default", 1).id))
+def participant_loses_its_replicas():
+    return _with_waiting_participant(3, lambda s: s.admin.wait_job(s.admin.set_replicas("default", 1).id))
 
 
-def part_outlasts_a_rebuild():
+def participant_outlasts_a_rebuild():
     def rebuild(s):
         run(1.5)
         s.cluster.lose_metadata()
         s.cluster.rebuild()
         run(3)
 
-    return _with_waiting_part(1, rebuild)
+    return _with_waiting_participant(1, rebuild)
 
 
-def part_waits_for_two_days():
+def participant_waits_for_two_days():
     def wait(s):
         s.faults.kill(s.node_of(s.a), FOREVER_S)
         for machine in s.cluster.machines.values():
@@ -161,10 +161,10 @@ def part_waits_for_two_days():
         run(2)
         s.admin.compact([s.node_of(s.b)])
 
-    return _with_waiting_part(1, wait)
+    return _with_waiting_participant(1, wait)
 
 
-def _with_prepared_parts():
+def _with_prepared_participants():
     """The home is down with its commit record, and `b` and `c` are locked."""
     s = Stage()
     s.admin.create_backup(LOCATION)
@@ -173,32 +173,32 @@ def _with_prepared_parts():
     return s
 
 
-def keyspace_is_restored_over_parts():
-    s = _with_prepared_parts()
+def keyspace_is_restored_over_participants():
+    s = _with_prepared_participants()
     s.faults.heal()
     s.faults.cut_links([(s.node_of(s.a), s.node_of(key)) for key in (s.b, s.c)], 8)
     run(2)
     s.admin.restore_backup(LOCATION, replace=True)
-    s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A part reaches the restored keyspace")
+    s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A participant reaches the restored keyspace")
     s.expect_no_locks()
     run(8)
-    s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A part reaches the restored keyspace")
+    s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A participant reaches the restored keyspace")
     return s.end()
 
 
-def keyspace_is_dropped_with_parts():
-    s = _with_prepared_parts()
+def keyspace_is_dropped_with_participants():
+    s = _with_prepared_participants()
     s.story.operate("drop_keyspace", "default")
     s.expect_no_locks()
     s.faults.heal()
     s.story.wait(lambda: "default" not in s.cluster.topology.keyspace_documents)
     s.admin.create_keyspace("default", shards=3, replicas=1)
-    s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A part reaches the new keyspace")
+    s.expect_values(dict.fromkeys([s.a, s.b, s.c]), "A participant reaches the new keyspace")
     return s.end()
 
 
 def home_is_recovered_without_its_record():
-    s = _with_prepared_parts()
+    s = _with_prepared_participants()
     s.cluster.wipe(home := s.node_of(s.a))
     s.faults.heal()
     run(2)
@@ -209,8 +209,8 @@ def home_is_recovered_without_its_record():
     return s.end()
 
 
-def part_is_recovered_without_its_row():
-    s = _with_prepared_parts()
+def participant_is_recovered_without_its_row():
+    s = _with_prepared_participants()
     s.faults.lose_disk(lost := s.node_of(s.b), 0.1)
     s.faults.heal()
     run(2)

@@ -225,7 +225,7 @@ def follower_takes_over_before_the_commit_of_a_kind():
     return s.end()
 
 
-def kind_changes_beside_a_prepared_part():
+def kind_changes_beside_a_prepared_participant():
     s = _stage()
     job = _paused_after_its_scan(s)
     s.admin.pause_job(job.id)

@@ -2,8 +2,8 @@
 
     a flush or compaction       memtables stay frozen, and tables stay the inputs of a job
     the catch-up of a copy      writes reach the target of a move through the log
-    PREPARE and FINISH          some parts of a commit are locked, or applied, long before the others
-    FINISH of a restored part   the locks that a new period has loaded are all that protects its keys
+    PREPARE and FINISH          some participants of a commit are locked, or applied, long before the others
+    FINISH after a restart      the locks that a new period has loaded are all that protects its keys
 
 A real node has these delays when its workers are busy, or its connections slow.
 """
@@ -15,7 +15,7 @@ from contextlib import suppress
 from shardkv.errors import ShardKVError
 from shardkv_node.engine.compaction.job import FlushJob
 from shardkv_node.engine.compaction.runner import JobRunner
-from shardkv_node.transactions.parts import Parts
+from shardkv_node.transactions.participants import Participants
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
 
@@ -23,7 +23,7 @@ FLUSH_S = [0.01, 0.15, 0.4]
 COMPACTION_S = [0, 0, 0.01, 0.05]
 """A split or merge waits for dozens of these."""
 STEP_S = [0] * 30 + [0.03] * 8 + [0.15, 0.7]
-"""The longest one makes a part ask its home."""
+"""The longest one makes a participant ask its home."""
 RESTORED_S = 0.4
 FROZEN_S = 0.4
 CATCH_UP_S = 0.3
@@ -38,29 +38,34 @@ class Delays:
         self._busy_until = defaultdict(float)
         """By worker."""
         self._restored_at = defaultdict(float)
-        """By node: when it last found stored parts."""
-        submit, restore, prepare, finish = JobRunner.submit, Parts.restore, Parts.prepare, Parts.finish
+        """By node: when it last found prepare records."""
+        submit, restore, prepare, finish = (
+            JobRunner.submit,
+            Participants.restore,
+            Participants.prepare,
+            Participants.finish,
+        )
 
         def late_submit(runner, job, done):
             scheduler.current().call_at(self._next_turn(runner, job), submit, runner, job, done)
 
-        def noting_restore(parts, state):
-            if state.slots.parts:
-                self._restored_at[parts] = scheduler.peek()
-            restore(parts, state)
+        def noting_restore(participants, state):
+            if state.slots.prepared:
+                self._restored_at[participants] = scheduler.peek()
+            restore(participants, state)
 
-        async def late_prepare(parts, request):
+        async def late_prepare(participants, request):
             await self._sleep(rng.choice(STEP_S))
-            return await prepare(parts, request)
+            return await prepare(participants, request)
 
-        async def late_finish(parts, request):
-            await self._sleep(max(rng.choice(STEP_S), self._restored_at[parts] + RESTORED_S - scheduler.peek()))
-            return await finish(parts, request)
+        async def late_finish(participants, request):
+            await self._sleep(max(rng.choice(STEP_S), self._restored_at[participants] + RESTORED_S - scheduler.peek()))
+            return await finish(participants, request)
 
         JobRunner.submit = late_submit
-        Parts.restore = noting_restore
-        Parts.prepare = late_prepare
-        Parts.finish = late_finish
+        Participants.restore = noting_restore
+        Participants.prepare = late_prepare
+        Participants.finish = late_finish
 
     def start(self, story):
         """Delay steps from now until the faults are healed."""

@@ -2,7 +2,7 @@
 
     write ids      session(16)                 the result of the session's last write; expires     dedupe.py
                    session(16) "v"             the value that it popped; expires
-    transactions   00*8 "p" slot(2)            a prepared part                      transactions/stored.py of the node
+    transactions   00*8 "p" slot(2)            a prepare record                     transactions/stored.py of the node
                    00*8 "c" slot(2)            a commit record
                    00*8 "n" 0000               a number above all slots in use
     watches        ff*16 letter rest           letter: any but "v" and "x"                         history.py
@@ -16,11 +16,11 @@ import msgspec
 
 POPPED_SUFFIX = b"v"
 
-PART, RECORD = b"p", b"c"
+PREPARED, RECORD = b"p", b"c"
 SLOTS_MAX = 1 << 16
 SLOT_COUNT_KEY = bytes(8) + b"n" + bytes(2)
-PART_TIME_POSITION = 7
-"""Of `prepared_ms` among the fields of a part."""
+PREPARED_MS_POSITION = 7
+"""Of `prepared_ms` among the fields of a prepare record."""
 
 WATCH_PREFIX = b"\xff" * 16
 DELETED_RANGES, DELETED_RANGES_END = WATCH_PREFIX + b"x", WATCH_PREFIX + b"y"
@@ -28,7 +28,7 @@ DELETED_RANGES, DELETED_RANGES_END = WATCH_PREFIX + b"x", WATCH_PREFIX + b"y"
 
 
 def slot_key(letter: bytes, slot: int) -> bytes:
-    """Return the key of a slot for a PART or a RECORD."""
+    """Return the key of a slot for a PREPARED or a RECORD."""
     return bytes(8) + letter + slot.to_bytes(2, "big")
 
 
@@ -36,13 +36,13 @@ def is_of_transaction(key: bytes) -> bool:
     return len(key) == len(SLOT_COUNT_KEY)
 
 
-def shifted_part(key: bytes, value: bytes, by_ms: int) -> bytes:
-    """Return a row of a transaction for a store whose clock is `by_ms` ahead. The TTLs of a part depend on its time."""
-    if not value or not key.startswith(bytes(8) + PART):
+def shifted_prepare_record(key: bytes, value: bytes, by_ms: int) -> bytes:
+    """Return a row of a transaction for a store whose clock is `by_ms` ahead. Prepared TTLs depend on their time."""
+    if not value or not key.startswith(bytes(8) + PREPARED):
         return value
     fields = msgspec.msgpack.decode(value)
-    if len(fields) > PART_TIME_POSITION:
-        fields[PART_TIME_POSITION] += by_ms
+    if len(fields) > PREPARED_MS_POSITION:
+        fields[PREPARED_MS_POSITION] += by_ms
     return msgspec.msgpack.encode(fields)
 
 

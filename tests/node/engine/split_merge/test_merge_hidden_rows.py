@@ -7,7 +7,7 @@ import pytest
 from shardkv_node.engine.rows.columns import DELETE, PUT
 from shardkv_node.engine.split_merge import dedupe_merge
 from shardkv_node.engine.writes import history_rows as stored
-from shardkv_node.engine.writes.hidden_keys import PART, slot_key
+from shardkv_node.engine.writes.hidden_keys import PREPARED, slot_key
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs
@@ -39,7 +39,7 @@ def test_rows_written_and_deleted_between_the_passes(by_token, seed, monkeypatch
             write(side, stored.TIMERS + rng.choice(KEYS), rng.choice([b"", stored.encode(rng.randrange(1, 99))]))
 
     for side in (0, 1):
-        write(side, slot_key(PART, 0), b"a part")
+        write(side, slot_key(PREPARED, 0), b"a part")
         write(side, stored.HEAD, stored.encode(stored.Head(10, [(lowest, None, 2 + side, 7)], 1)))
         write(
             side,
