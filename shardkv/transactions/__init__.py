@@ -14,7 +14,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     logs                       the entries that it appends
     backend                    what an attempt needs from a store
     cluster, reads             provide that with requests to a cluster
-    marks, reserved_rows, pinned_rows
+    read_watermarks, reserved_rows, pinned_rows
                                three ways to read without checking again (T22, T23, T24)
     unawaited_calls, inner_writes
                                catch common mistakes in a function

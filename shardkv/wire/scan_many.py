@@ -35,7 +35,7 @@ class ScanMany(Message):
     page_bytes: Positive
     """For all pages together."""
     for_transaction: bool = False
-    """Also return TTLs, versions and marks."""
+    """Also return TTLs, versions and read watermarks."""
     shards: Annotated[list[tuple[int, int]], Bounded] = []
     """To a node: (shard, epoch) pairs."""
     places: Annotated[list[Natural | None], Bounded] = []

@@ -5,7 +5,8 @@
     warming     loads the filters and sketches of a large store in the background
     index_lookups
                 adds the rows that the values of a page name
-    marks       tells a transaction since when its rows are unchanged
+    read_watermarks
+                tells a transaction since when its rows are unchanged
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
     many_scans  reads a page of each of many ranges

@@ -28,8 +28,8 @@ from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.ownership import Ownership
 from shardkv_node.reads.hash_scans import HashScanTime
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS, LongCalls, Stepped
-from shardkv_node.reads.marks import MarkReader
 from shardkv_node.reads.read_gate import ReadGate
+from shardkv_node.reads.read_watermarks import WatermarkReader
 from shardkv_node.reads.row_reads import PAGE_BYTES_MAX
 from shardkv_node.writes.claims.table import ClaimTable, LockWait
 
@@ -63,11 +63,11 @@ class PagesBuilder:
         self,
         tablets: Sequence[int],
         cursors: KeptCursors | None = None,
-        mark: Callable[[int, Page], None] | None = None,
+        add_watermarks: Callable[[int, Page], None] | None = None,
     ) -> list[Page]:
         """Return the pages of the next ranges; none if the next one does not fit. Raises NotInMemory.
 
-        `mark`: gets the number and page of each range of a transaction. Its time counts toward the step.
+        `add_watermarks`: gets the number and page of each range of a transaction. Its time counts toward the step.
         """
         request = self._request
         pages: list[Page] = []
@@ -104,8 +104,8 @@ class PagesBuilder:
                 now_ms = self._store.time_ms()
                 page.ttls = [max(1, expiry - now_ms) if expiry else 0 for expiry in found.expiries or ()]
                 page.versions = found.versions
-                if mark is not None:
-                    mark(number, page)
+                if add_watermarks is not None:
+                    add_watermarks(number, page)
             pages.append(page)
             size += page_bytes
             rows += found.examined + SEEK_ROWS * len(scanned)
@@ -166,7 +166,7 @@ class ManyScans:
         self._topology = topology
         self._disk = disk
         self._hash_scans = hash_scans
-        self._marks = MarkReader(store, ownership, claims)
+        self._watermarks = WatermarkReader(store, ownership, claims)
 
     def handle(self, opened: OpenRequest, call: Call) -> None:
         request = ScanMany.decode(call.payload)
@@ -191,7 +191,7 @@ class ManyScans:
         def read_step() -> list[Page] | None:
             tablets[:] = self._ownership.tablets_of(request.shards)
             is_ready = self._store.ready_to_scan(tablets)
-            return builder.read_step(tablets, cursors, partial(self._mark, request)) if is_ready else None
+            return builder.read_step(tablets, cursors, partial(self._add_watermarks, request)) if is_ready else None
 
         timed_step = self._hash_scans.timed(read_step, builder.shards) if None in request.places else read_step
         while True:
@@ -226,12 +226,12 @@ class ManyScans:
         self._ownership.count_scanned([shard for shard, _ in request.shards], rows)
         self._gate.answer_call(opened, answer, tablets, builder.bytes, by_lease=True)
 
-    def _mark(self, request: ScanMany, number: int, page: Page) -> None:
+    def _add_watermarks(self, request: ScanMany, number: int, page: Page) -> None:
         """Add what a transaction needs (T37, T38) to the page of a range."""
         scan = request.scan_of(request.ranges[number])
         scan.shards = request.shards[_shards_of(request, number)]
         page.first_id = self._topology().first_id_at(scan.shards[0][0])
-        self._marks.mark_page(scan, page)
+        self._watermarks.add_to_page(scan, page)
 
 
 def _first_lock(

@@ -16,7 +16,7 @@ from shardkv.layers.contexts import StoreContext
 from shardkv.limits import Limits, are_provisional
 from shardkv.transactions.blocking import Send
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv.transactions.marks import Marks
+from shardkv.transactions.read_watermarks import ReadWatermarks
 from shardkv.transactions.retries import Retries
 from shardkv.value_codec import CheckedCodec
 from shardkv.wire.frames import Message
@@ -38,7 +38,7 @@ class ClientBase[Out: (bytes, str) = bytes, Value = Out, In = Text](BlockingRunn
     _is_watched: Callable[[bytes], object] | None
     """Chooses the keys that a watch reports. None: all."""
     _owners: Owners
-    _marks: Marks
+    _watermarks: ReadWatermarks
 
     def _within_limits[Built](self, build: Callable[[], Built], timeout: float | None) -> Built:
         """Build a request. If it is too large before the first hello, connect, and try the limits of the cluster."""
@@ -55,7 +55,7 @@ class ClientBase[Out: (bytes, str) = bytes, Value = Out, In = Text](BlockingRunn
     def _retries(self, timeout: float | None) -> Retries:
         self._check_open()
         timeout_s = to_timeout_s(timeout, self._timeout_s)
-        backend = ClusterBackend(self._owners.new(), self._limits, timeout_s, self._marks)
+        backend = ClusterBackend(self._owners.new(), self._limits, timeout_s, self._watermarks)
         return Retries(backend, self._limits, timeout_s, time.monotonic)
 
     def _sender(self, retries: Retries) -> Send:

@@ -6,7 +6,7 @@ from weakref import WeakValueDictionary
 
 from shardkv.servers.config import RouterSection
 from shardkv.topology.view import Topology
-from shardkv.transactions.marks import Marks
+from shardkv.transactions.read_watermarks import ReadWatermarks
 from shardkv.wire.redis import RedisTotals
 
 
@@ -19,6 +19,6 @@ def redis_server():
         count_hits=lambda _: None,
         clients={},
         crowds=WeakValueDictionary(),
-        marks=Marks(),
+        watermarks=ReadWatermarks(),
         audiences=None,
     )

@@ -22,7 +22,7 @@ from shardkv import (
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.blocking import drive
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv.transactions.marks import MISSES_MAX
+from shardkv.transactions.read_watermarks import MISSES_MAX
 from shardkv.transactions.retries import Retries
 from shardkv.wire.frames import WANT_UNCONFIRMED, Values, Written
 from shardkv.wire.transactions import ClaimRequest
@@ -223,7 +223,7 @@ def test_a_conflict_after_the_timeout_is_raised_with_its_key(db):
 def test_a_function_never_sees_the_unconfirmed_answer_of_a_deposed_primary(shared_cluster, keys, stale):
     with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=3), timeout=60) as db:
         db.put_many(dict.fromkeys("abc", "new"))
-        db._marks.misses = MISSES_MAX
+        db._watermarks.misses = MISSES_MAX
         send, lies = db._send, [stale]
 
         def send_to_deposed(request, timeout_s):

@@ -13,8 +13,8 @@ from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.footprint import Footprint, contains, span_of
-from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRequest
+from shardkv.transactions.read_watermarks import OldKeys
 from shardkv.transactions.reserved_rows import ReservedRows
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_UNCONFIRMED, encode

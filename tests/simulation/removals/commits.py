@@ -2,8 +2,8 @@
 
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.footprint import Footprint
-from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRows
+from shardkv.transactions.read_watermarks import OldKeys
 from shardkv.transactions.reads import AttemptReads
 from shardkv.transactions.retries import Retries
 from shardkv_node.engine.writes import hidden_keys
@@ -224,7 +224,7 @@ COMMIT_REMOVALS = {
     "T22": (
         "audits_meet_transfers",
         "The total is",
-        (OldKeys.note_read, "known.get(mark[0], _NO_MARK)[1]", "mark[1]"),
+        (OldKeys.note_read, "known.get(watermark[0], _NO_WATERMARK)[1]", "watermark[1]"),
     ),
     "T23/read": (COUNTING, "fails while keys expire", (ClusterBackend._read_reserved, "if not (", "if True or (")),
     "T23/kept": (OVERDUE, "reads as expired", (ReservedRead._read, "if expiry_ms:", "if False:")),

@@ -1,10 +1,10 @@
 """The rules that spare a transaction checks, syncs and waits, T38 to T41: (scenario, finding, edits)."""
 
-from shardkv.topology.pages import add_marks
+from shardkv.topology.pages import add_watermarks
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv.transactions.marks import AttemptMoment, OldKeys
+from shardkv.transactions.read_watermarks import AttemptMoment, OldKeys
 from shardkv.transactions.reads import AttemptReads
-from shardkv_node.reads import marks
+from shardkv_node.reads import read_watermarks
 from shardkv_node.service import NodeService
 from shardkv_node.transactions import commutative_adds, home
 from shardkv_node.transactions.early_lock_release import EarlyCommits
@@ -26,16 +26,16 @@ SHORTCUT_REMOVALS = {
     "T38/first": (*UNCHECKED, (OldKeys.note_page, "page.is_moment and", "False and")),
     "T38/deleted": (*VANISHES, (AttemptMoment.follows, " <= version", "")),
     "T38/generation": (*VANISHES, (AttemptMoment.follows, "generation == known_generation and ", "")),
-    "T38/expired-in-memtable": (*VANISHES, _returns(marks._has_expired_row, False)),
-    "T38/expired-in-table": (*VANISHES, (marks.last_change, "tablet.expiring_tables()", "()")),
+    "T38/expired-in-memtable": (*VANISHES, _returns(read_watermarks._has_expired_row, False)),
+    "T38/expired-in-table": (*VANISHES, (read_watermarks.last_change, "tablet.expiring_tables()", "()")),
     "T38/overdue": (
         "overdue_row_is_compacted",
         "never existed",
-        _returns(marks.MarkReader._generation, "tablet.generation"),
+        _returns(read_watermarks.WatermarkReader._generation, "tablet.generation"),
     ),
     "T38/all-pages": (*VANISHES, (OldKeys.cover, "moment.pages < self._pages", "False")),
-    "T38/all-shards": (*PARALLEL, (add_marks, "page.marks + part.marks", "page.marks or part.marks")),
-    "T38/one-step": (*PARALLEL, (add_marks, " and page.marks == []", "")),
+    "T38/all-shards": (*PARALLEL, (add_watermarks, "page.marks + part.marks", "page.marks or part.marks")),
+    "T38/one-step": (*PARALLEL, (add_watermarks, " and page.marks == []", "")),
     "T38/sent-after": (
         "answer_arrives_after_a_later_check",
         "never existed",

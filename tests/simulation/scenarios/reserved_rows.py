@@ -4,7 +4,7 @@ import asyncio
 
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.errors import ConditionFailed, TransactionConflict
-from shardkv.transactions.marks import OldKeys
+from shardkv.transactions.read_watermarks import OldKeys
 from shardkv.transactions.reads import AttemptReads
 from shardkv.wire.checks import CHECK, INCR, PUT
 from shardkv.wire.frames import Write

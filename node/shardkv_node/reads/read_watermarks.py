@@ -1,4 +1,4 @@
-"""`MarkReader`: tells a transaction since when the rows that it reads are unchanged (T22, T38).
+"""`WatermarkReader`: tells a transaction since when the rows that it reads are unchanged (T22, T38).
 
 A row that exists has its version for that. A row that is gone leaves a trace only until a flush or compaction, and an
 expiry has no version at all. So for absent keys and for ranges, the answer holds only within one generation of the
@@ -26,31 +26,31 @@ _ANY_SIZE = 1 << 62
 _packed_version_of = itemgetter(slice(1, 9))
 
 
-class MarkReader:
-    """Adds marks to the answers of one node. Call it in the step that has read the last of their rows."""
+class WatermarkReader:
+    """Adds watermarks to the answers of one node. Call it in the step that has read the last of their rows."""
 
     def __init__(self, store: Store, ownership: Ownership, claims: ClaimTable) -> None:
         self._claims = claims
         self._store = store
         self._ownership = ownership
 
-    def mark_rows(self, read: Read, answer: Values, tablets: Sequence[int]) -> None:
+    def add_to_rows(self, read: Read, answer: Values, tablets: Sequence[int]) -> None:
         """Set `marks` and `changes`. `tablets`: that of each row."""
         routes = (read.routes or [])[: len(answer.values)]
-        marks: dict[int, tuple[int, int]] = {}
+        watermarks: dict[int, tuple[int, int]] = {}
         changes: dict[int, tuple[int, int]] = {}
         for route in {*routes}:
             period = self._ownership.period_at(route)
             tablet = self._store.tablets.find(period.tablet)
-            marks[route] = period.id, tablet.last_version
+            watermarks[route] = period.id, tablet.last_version
             changes[route] = self._generation(tablet), UNKNOWN_CHANGE
-        answer.marks = [*map(marks.__getitem__, routes)]
+        answer.marks = [*map(watermarks.__getitem__, routes)]
         answer.changes = [*map(changes.__getitem__, routes)]
         for place in compress(range(len(routes)), map(is_, answer.values, repeat(None))):
             tablet, key = self._store.tablets.find(tablets[place]), read.keys[place]
             answer.changes[place] = changes[routes[place]][0], last_change(tablet, key, key + b"\0")
 
-    def mark_page(self, scan: ScanRequest, page: Page) -> None:
+    def add_to_page(self, scan: ScanRequest, page: Page) -> None:
         """Set `marks`. A full page then ends at its last row, so that changes beyond that do not count."""
         start, stop = span = span_of(scan, page)
         if span != (scan.start, scan.stop):
