@@ -50,10 +50,10 @@ class Upload:
         return True
 
     def _make_directory(self) -> None:
-        room = self._context.vfs.free_bytes(self._store.directory) - self._store.options.disk_reserve_bytes
-        if self._size > room:
+        free = self._context.vfs.free_bytes(self._store.directory) - self._store.options.disk_reserve_bytes
+        if self._size > free:
             raise DiskFull(
-                f"Node {self._node} has room for {max(room, 0):,} bytes, but shard {self._shard} needs {self._size:,}.",
+                f"Node {self._node} has room for {max(free, 0):,} bytes, but shard {self._shard} needs {self._size:,}.",
                 hint="Free some space, and run the restore again.",
             )
         for directory in (self._context.incoming, self._directory):

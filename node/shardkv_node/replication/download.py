@@ -106,7 +106,7 @@ class Download:
         while data := await self._fetch_slice(index):
             found.add_slice(decode_slice(data))
             self._progress.add(len(data))
-            self._require_room(found.dump_bytes)
+            self._require_disk_space(found.dump_bytes)
             index += 1
             if found.dump_bytes > self._context.store.admission.dump_bytes_max:
                 await self._context.in_thread(found.write_dump, clean_up=found.abandon)
@@ -123,7 +123,7 @@ class Download:
     async def _fetch_files(self, found: StagingImport) -> None:
         """Copy the table files that are absent, several pieces at a time."""
         absent, progress = found.absent(), self._progress
-        self._require_room(sum(meta.size for meta in absent))
+        self._require_disk_space(sum(meta.size for meta in absent))
         progress.bytes_total = progress.bytes_done + sum(meta.size for meta in absent)
         if not absent:
             return
@@ -135,23 +135,23 @@ class Download:
         pieces = ((file, offset) for file in files for offset in range(0, file.meta.size, step))
         await until_all(*(self._fetch_pieces(pieces) for _ in range(PIECES_IN_FLIGHT)))
 
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         """Return the free bytes beyond the disk's reserve; negative if it is below that."""
         context = self._context
         return context.vfs.free_bytes(os.path.dirname(context.incoming)) - context.store.options.disk_reserve_bytes
 
-    def _require_room(self, size: int) -> None:
+    def _require_disk_space(self, size: int) -> None:
         """Leave the disk's reserve alone: a log that cannot be written ends the node, with all its other shards."""
-        directory, room = os.path.dirname(self._context.incoming), max(0, self.room())
-        if size > room:
-            needed = f"{size:,} more bytes" if room else "room"
-            raise DiskFull(f"A snapshot needs {needed} in {directory}, which has {room:,} bytes beyond its reserve.")
+        directory, free = os.path.dirname(self._context.incoming), max(0, self.free_bytes())
+        if size > free:
+            needed = f"{size:,} more bytes" if free else "room"
+            raise DiskFull(f"A snapshot needs {needed} in {directory}, which has {free:,} bytes beyond its reserve.")
 
     async def _fetch_pieces(self, pieces: Iterator[tuple[_File, int]]) -> None:
         for file, offset in pieces:
             size = min(piece_bytes(self._context.limits), file.meta.size - offset)
             await self._pacing.wait_for(size)
-            self._require_room(size)
+            self._require_disk_space(size)
             piece = Piece.decode(await self._call(Op.SNAPSHOT_FILE, SnapshotFile(file.meta.file_name, offset, size)))
             await self._context.in_thread(partial(file.put, offset, piece))
             self._progress.add(size)

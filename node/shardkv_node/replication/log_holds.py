@@ -80,7 +80,7 @@ class LogHolds:
         if not is_paused and not self._is_stalled(hold):
             return True
         held_bytes = self._segments.appended_bytes - hold.appended_bytes
-        if held_bytes <= max(COPY_BYTES_MIN, room_taken(self._context.store, replica.chain.tablet)):
+        if held_bytes <= max(COPY_BYTES_MIN, tablet_disk_bytes(self._context.store, replica.chain.tablet)):
             return True
         log.info("snapshot_given_up shard=%d node=%s log_bytes=%d", hold.shard, hold.learner, held_bytes)
         return False
@@ -97,7 +97,7 @@ def _note_catch_up(hold: LogHold, replica: LocalReplica) -> None:
             hold.advanced_at = monotonic()
 
 
-def room_taken(store: Store, tablet: int) -> int:
+def tablet_disk_bytes(store: Store, tablet: int) -> int:
     """Return about how many bytes a tablet takes on disk; 0 if it was just dropped."""
     if tablet not in store.catalog.tablets:
         return 0

@@ -33,7 +33,7 @@ from shardkv_node.replication.core.replicator import Replicator
 from shardkv_node.replication.core.state import LocalReplica
 from shardkv_node.replication.download import Download
 from shardkv_node.replication.log.records import Position
-from shardkv_node.replication.log_holds import room_taken
+from shardkv_node.replication.log_holds import tablet_disk_bytes
 from shardkv_node.replication.tablet_source import SnapshotBegin
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext, called_back
@@ -172,7 +172,7 @@ class Refill:
         except DiskFull:
             if replica.chain is not None and download.size is not None and not replica.damaged:
                 replica.damaged = is_in_the_way(
-                    room_taken(context.store, replica.chain.tablet), download.size, download.room()
+                    tablet_disk_bytes(context.store, replica.chain.tablet), download.size, download.free_bytes()
                 )
             raise
         finally:
@@ -204,9 +204,9 @@ class Refill:
         failpoint("target.staged")
 
 
-def is_in_the_way(tablet_bytes: int, snapshot_bytes: int, room_bytes: int) -> bool:
+def is_in_the_way(tablet_bytes: int, snapshot_bytes: int, free_bytes: int) -> bool:
     """Return whether a learner without room for a snapshot should give up its old tablet first (S7)."""
-    return snapshot_bytes < tablet_bytes // 2 or snapshot_bytes < room_bytes + tablet_bytes
+    return snapshot_bytes < tablet_bytes // 2 or snapshot_bytes < free_bytes + tablet_bytes
 
 
 def refill_rate(topology: Topology, keyspace: str) -> int:

@@ -18,7 +18,7 @@ from shardkv.servers.config import NodeSection
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.follower_lag import FollowerLag
-from shardkv_node.replication.log_holds import COPY_BYTES_MIN, room_taken
+from shardkv_node.replication.log_holds import COPY_BYTES_MIN, tablet_disk_bytes
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext
 
@@ -67,20 +67,20 @@ class Retention:
         """Return the arguments of `Segments.expire`. Raises StorageError."""
         segments, store, vfs = self._segments, self._context.store, self._context.vfs
         spare_bytes = vfs.free_bytes(segments.directory) + self._expired_bytes - 2 * store.options.disk_reserve_bytes
-        room_bytes = segments.size + spare_bytes
+        available_bytes = segments.size + spare_bytes
         bytes_max, age_s_max = self._settings.replication_log_bytes, self._settings.replication_log_ms / 1000
         if not _are_all_in_sync(self._node):
             self._measure_tablets()
             # With less than AMPLE of a disk, placement avoids it, and later the status warns. A split needs room for
             # a whole copy of its shard, and so does a snapshot.
             disk_bytes = vfs.file_system(segments.directory).size_bytes
-            ample_bytes = room_bytes - max([int(AMPLE * disk_bytes), *self._tablet_sizes.values()])
+            ample_bytes = available_bytes - max([int(AMPLE * disk_bytes), *self._tablet_sizes.values()])
             if self._bytes_grow:
                 bytes_max = max(bytes_max, ample_bytes)
             if self._age_grows and segments.size <= ample_bytes:
                 age_s_max = inf
         # Even a transfer, or a limit that is set, gets only half of the room, so that no write is refused for the log.
-        held_bytes_max = room_bytes // 2 if self._node.storage.chains else 0
+        held_bytes_max = available_bytes // 2 if self._node.storage.chains else 0
         useful_bytes = useful_log_bytes(self._node, self._tablet_sizes, self._lag)
         return min(bytes_max, useful_bytes), age_s_max, held_bytes_max
 
@@ -88,7 +88,7 @@ class Retention:
         """A large node does this less often, since it blocks the event loop for a time that grows with its tables."""
         chains = self._node.storage.chains.values()
         if monotonic() >= self._measure_at or any(chain.shard not in self._tablet_sizes for chain in chains):
-            self._tablet_sizes = {chain.shard: room_taken(self._context.store, chain.tablet) for chain in chains}
+            self._tablet_sizes = {chain.shard: tablet_disk_bytes(self._context.store, chain.tablet) for chain in chains}
             self._measure_at = monotonic() + sum(self._tablet_sizes.values()) / MEASURED_BYTES_PER_S
 
     async def _delete(self) -> None:

@@ -30,7 +30,7 @@ from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.links import Piece, peer_name, piece_bytes
 from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
-from shardkv_node.replication.log_holds import LogHold, LogHolds, room_taken
+from shardkv_node.replication.log_holds import LogHold, LogHolds, tablet_disk_bytes
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext
 
@@ -160,7 +160,7 @@ class TabletSource:
             log.info("move_round_started change=%s shard=%d files=%d", change.id, request.shard, files)
         else:
             log.info("snapshot_started shard=%d node=%s files=%d", request.shard, learner, files)
-        return SnapshotBegun(encode(pin.manifest), chain.applied, room_taken(self._context.store, chain.tablet))
+        return SnapshotBegun(encode(pin.manifest), chain.applied, tablet_disk_bytes(self._context.store, chain.tablet))
 
     def _pinned(self, connection: ServerConnection) -> TabletPin:
         if connection not in self._pins:

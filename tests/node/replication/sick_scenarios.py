@@ -2,7 +2,7 @@
 
 from shardkv.control.shards import replicas
 from shardkv.topology.documents import SHARDS
-from shardkv_node.replication.core.messages import Room
+from shardkv_node.replication.core.messages import DiskCapacity
 from tests.node.replication.scenarios import SCENARIOS as BASIC
 
 
@@ -244,7 +244,7 @@ def outdated_metadata_appoints_a_stale_replica(s):
 
 
 def one_disk_is_full(s):
-    s.a.disk.room = Room.DELETES
+    s.a.disk.capacity = DiskCapacity.DELETES
     s.wait(2)
     assert s.shard.isr == ["B", "C"]
     end = s.a.state.replicas[1].chain.end
@@ -254,15 +254,15 @@ def one_disk_is_full(s):
 
 def disk_is_full_again_and_again(s):
     for _ in range(5):
-        s.c.disk.room = Room.DELETES
+        s.c.disk.capacity = DiskCapacity.DELETES
         s.wait(1)
-        s.c.disk.room = Room.ENOUGH
+        s.c.disk.capacity = DiskCapacity.ENOUGH
         s.wait(2)
         assert s.shard.isr == ["A", "B"]
 
 
 def two_followers_are_full(s):
-    s.b.disk.room = s.c.disk.room = Room.DELETES
+    s.b.disk.capacity = s.c.disk.capacity = DiskCapacity.DELETES
     s.wait(1)
     s.write(s.a)
     assert s.counts["writes"] == 1
@@ -272,7 +272,7 @@ def two_followers_are_full(s):
 
 
 def batch_is_stuck_on_full_followers(s):
-    s.b.disk.room = Room.NOTHING
+    s.b.disk.capacity = DiskCapacity.NOTHING
     s.c.fail_disk(5)
     s.write(s.a)
     s.wait(3)

@@ -19,7 +19,7 @@ from shardkv.control.shards import replicas, shard_changes
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import KEYSPACES, SHARDS, KeyspaceDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
-from shardkv_node.replication.core.messages import Room
+from shardkv_node.replication.core.messages import DiskCapacity
 from shardkv_node.replication.core.rollback_detection import awaited_witnesses
 from tests.node.replication.sim_checks import Checks
 from tests.node.replication.sim_node import Node
@@ -113,7 +113,7 @@ class Simulation:
     def heal(self):
         self.cuts, self.loss, self.slow = set(), 0, 0
         for node in self.nodes.values():
-            node.slow_disk, node.disk.room = 0, Room.ENOUGH
+            node.slow_disk, node.disk.capacity = 0, DiskCapacity.ENOUGH
         end = self.now + HEALING_S
         while not self.checks.has_converged():
             assert self.now < end, f"stuck: {list(self.topology.shards.values())}"
@@ -185,8 +185,8 @@ class Storm(Simulation):
                 node.disk.take_snapshot()
                 node.later(seconds, self._roll_back, node)
             case "full":
-                node.disk.room = self.random.choice([Room.DELETES, Room.NOTHING])
-                self.at(seconds, setattr, node.disk, "room", Room.ENOUGH)
+                node.disk.capacity = self.random.choice([DiskCapacity.DELETES, DiskCapacity.NOTHING])
+                self.at(seconds, setattr, node.disk, "capacity", DiskCapacity.ENOUGH)
             case "fail" if all(shard.min_isr > 1 for shard in self.topology.shards.values()):
                 node.fail_disk(seconds)
             case "slow":

@@ -6,7 +6,7 @@ A disk is compared with those of the node's peers. Giving way helps only if they
 from collections import deque
 from math import inf
 
-from shardkv_node.replication.core.messages import DiskState, Room
+from shardkv_node.replication.core.messages import DiskCapacity, DiskState
 from shardkv_node.replication.core.state import TICK_S, WAIT_S, NodeState
 
 SLOW_SYNC_S = 2 * TICK_S
@@ -62,14 +62,14 @@ class DiskWatch:
         node.hung = node.broken or node.now - min(self._synced_at, self._applied_at) > node.wait_s
         self.slow_s = sync_s if sum(seconds for _, seconds in self._slow_syncs) >= SLOW_TOTAL_S else 0.0
         self._outlier_since = min(self._outlier_since, node.now) if is_outlier(self.slow_s, usual_s) else inf
-        room, problem = self._room()
+        capacity, problem = self._capacity()
         if not problem and node.now - self._outlier_since >= COMPARE_S:
             problem = f"The disk of {node.storage.segments.directory} takes {sync_s:.2g} s for a sync."
         if problem or link_problem:
             self.blames_link = not problem
-        node.disk = DiskState(room, sync_s, self._remembered(problem or link_problem))
+        node.disk = DiskState(capacity, sync_s, self._remembered(problem or link_problem))
         is_stale = (sync_s or any(others)) and node.now - self._busy_at >= PROBE_INTERVAL_S
-        if room < Room.NOTHING and (is_stale or is_outlier(sync_s, usual_s)):
+        if capacity < DiskCapacity.NOTHING and (is_stale or is_outlier(sync_s, usual_s)):
             node.storage.probe()
 
     def _measure(self) -> None:
@@ -91,15 +91,15 @@ class DiskWatch:
         if not storage.urgent or storage.applied_groups != self._applied:
             self._applied, self._applied_at = storage.applied_groups, node.now
 
-    def _room(self) -> tuple[Room, str]:
+    def _capacity(self) -> tuple[DiskCapacity, str]:
         engine = self._node.storage.engine
         no_puts = engine.refusal(deletes_only=False)
         if no_puts is None:
-            return Room.ENOUGH, ""
+            return DiskCapacity.ENOUGH, ""
         no_deletes = engine.refusal(deletes_only=True)
         if no_deletes is None:
-            return Room.DELETES, no_puts.message
-        return Room.FAILED if self._node.broken else Room.NOTHING, no_deletes.message
+            return DiskCapacity.DELETES, no_puts.message
+        return DiskCapacity.FAILED if self._node.broken else DiskCapacity.NOTHING, no_deletes.message
 
     def _remembered(self, problem: str) -> str:
         """Return the problem, or the last one until the disk has been well for long enough (S2)."""
