@@ -8,7 +8,7 @@
     bulk_writes, bulk_window         limit the bulk writes to each node
     read_credits                     limits the reads of one client that are in flight to a slow node
     scanner, ranges                  the pages of a scan; counts and deletes of ranges
-    page_room                        memory for the pages that nodes send
+    page_memory                      memory for the pages that nodes send
     claims, snapshots, watching      the router's part in transactions, snapshots and watches
     pins, range_partitions           where a snapshot is read; the partitions of a range
     node_calls, retry                the channels to the nodes, and when a request is retried

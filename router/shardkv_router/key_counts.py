@@ -11,7 +11,7 @@ from typing import NamedTuple
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import Count, CountSoFar, ScanRequest
 from shardkv_router.cached_value import CachedValue
-from shardkv_router.page_room import PAGE_ROOM
+from shardkv_router.page_memory import PAGE_MEMORY
 from shardkv_router.ranges import Ranges
 from shardkv_router.scanner import Scanner
 
@@ -46,7 +46,7 @@ class KeyCounts:
         return self._counts[keyspace]
 
     async def _count(self, keyspace: str) -> KeyCount:
-        PAGE_ROOM.set(None)  # this task may have inherited that of the call before
+        PAGE_MEMORY.set(None)  # this task may have inherited that of the call before
         shown, so_far = self._counts[keyspace], CountSoFar(0, None)
         while True:
             request = Count(b"", None, so_far=so_far)

@@ -52,7 +52,7 @@ class _Forwarded:
     id_on_node: int = 0
 
     def takes_reply(self, size: int) -> bool:
-        """Find room for a large page. Without any, its client gets an empty answer once there is, and asks again."""
+        """Find memory for a large page. Without any, its client gets an empty answer once there is, and asks again."""
         connection = self.connection
         if not isinstance(connection, ServerConnection):  # a `Feed`
             return True

@@ -137,7 +137,7 @@ async def test_the_keys_of_writes_in_files_are_limited_too(tmp_path, monkeypatch
         for _ in range(12):
             held.append(sent(peer, replace(put(bytes(50_000), value=bytes(60_000)), deadline_ms=20_000)))
             await sent(peer, put(b"small", shard=2))
-        key_bytes = 50_000 * len(world.node._service._room._spilled)
+        key_bytes = 50_000 * len(world.node._service._write_memory._spilled)
         committer.held_for_followers.clear()
         assert {type(error_of(await each)) for each in held} == {type(None), Overloaded}
         assert 0 < key_bytes <= server.memory.requests.limit

@@ -72,7 +72,7 @@ async def test_a_refused_write_is_freed_without_a_collection(tmp_path, monkeypat
         raise error  # from a variable, so it is in a cycle with this call
 
     async with serving(tmp_path) as world, world.peer() as peer:
-        monkeypatch.setattr(world.node._service._room, "admits", refuse)
+        monkeypatch.setattr(world.node._service._write_memory, "admits", refuse)
         assert (await sent(peer, put(b"key", value=bytes(MIB)))).message == "Not now."
         assert not [each for each in gc.get_objects() if type(each) is refusal and each.message == "Not now."]
 

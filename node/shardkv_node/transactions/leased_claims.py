@@ -87,7 +87,7 @@ class LeasedClaims:
         return Claimed(tickets)
 
     async def read(
-        self, request: ClaimRequest, deadline: float | None, take_room: Callable[[int], bool]
+        self, request: ClaimRequest, deadline: float | None, take_memory: Callable[[int], bool]
     ) -> ClaimedRows:
         """Return the rows of reservations, if they have been held ever since they got their tickets (T23)."""
         self._note_request(request.owner)
@@ -100,7 +100,7 @@ class LeasedClaims:
             return ClaimedRows(is_held=False)
         for lease in leases:
             self._renew(lease, request.lease_ms)
-        read = ReservedRead(self._context, request.value_bytes, take_room)
+        read = ReservedRead(self._context, request.value_bytes, take_memory)
         read.rows.first_id = self._shards.view_of(leases[0].period).first_id if leases else None
         await read.add([(period, participant, reservations[period]) for period, participant in participants], deadline)
         if not all(lease.claim.is_granted for lease in leases):

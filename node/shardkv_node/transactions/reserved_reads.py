@@ -18,15 +18,15 @@ ReservedParticipant = tuple[ServingPeriod, ReadWriteSet, Claim]
 class ReservedRead:
     """One read of reservations. `value_bytes`: the most bytes of values to return.
 
-    `take_room`: takes memory for values of this size. Without any, they are left out, and the caller reads them
+    `take_memory`: takes memory for values of this size. Without any, they are left out, and the caller reads them
     itself. If this read waited instead, its reservations would run out.
     """
 
-    def __init__(self, context: NodeContext, value_bytes: int, take_room: Callable[[int], bool]) -> None:
+    def __init__(self, context: NodeContext, value_bytes: int, take_memory: Callable[[int], bool]) -> None:
         self._context = context
         self._store = context.store
         self._claims = context.committer.claims
-        self._take_room = take_room
+        self._take_memory = take_memory
         self._bytes = 0
         self._bytes_max = min(value_bytes, context.limits.values_bytes_max)
         self.rows = ClaimedRows(is_held=True, keys=[], values=[], versions=[], ttls=[])
@@ -66,7 +66,7 @@ class ReservedRead:
         if expiry_ms:
             reservation.keep_alive(key, row)
         size = self._bytes + len(value)
-        fits = size <= self._bytes_max and (size <= LARGE_BYTES or self._take_room(size))
+        fits = size <= self._bytes_max and (size <= LARGE_BYTES or self._take_memory(size))
         if fits:
             self._bytes = size
         self.rows.keys.append(key)

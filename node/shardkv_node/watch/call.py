@@ -160,7 +160,7 @@ class WatchCall:
         replies, bytes_max = self._shared.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
         self._draft.size = self._draft.size if self._pages else 0
         try:
-            while self._pages or replies.has_room(self._opened.connection):
+            while self._pages or replies.has_memory(self._opened.connection):
                 found, pending, step_ends = _WatchRound(), deque(self._places), self._draft.size + STEP_BYTES
                 pending.rotate(random.randint(0, len(pending)))  # a busy shard must not always fill the answer
                 while pending and self._draft.size < min(bytes_max, step_ends):
@@ -185,7 +185,7 @@ class WatchCall:
             raise
         else:
             self._is_running = False
-            replies.wait_for_room(self._opened.connection, self.wake)
+            replies.wait_for_memory(self._opened.connection, self.wake)
 
     def _visit(self, pending: deque[_Place], found: _WatchRound, bytes_max: int) -> bool:
         """Read one page for the first pending part. Returns False if that needs another step."""

@@ -19,7 +19,7 @@ from shardkv_node.ownership import ServingPeriod
 from shardkv_node.writes.committer import Committer
 
 HELD_BYTES_MAX = 16 * PAGE_BYTES_MAX
-ROOM_CHECK_INTERVAL_S = 0.02
+MEMORY_CHECK_INTERVAL_S = 0.02
 
 
 @dataclass(slots=True, eq=False)
@@ -43,27 +43,27 @@ class Replies:
         self._tick = tick_of(self._loop)
         self._round: list[ReplyDraft] = []
         self._held_bytes = 0
-        self._without_room: list[tuple[ServerConnection, Callable[[], None]]] = []
+        self._without_memory: list[tuple[ServerConnection, Callable[[], None]]] = []
 
-    def has_room(self, connection: ServerConnection) -> bool:
+    def has_memory(self, connection: ServerConnection) -> bool:
         """Return whether a page may be built now."""
         pool = connection.memory.reply_pool
         # Most pages are small, so they do not wait behind large replies. But only one large page is then held.
         held_max = LARGE_BYTES if pool.is_short else min(HELD_BYTES_MAX, pool.limit // 4)
         return connection.writable and self._held_bytes < held_max
 
-    def wait_for_room(self, connection: ServerConnection, resume: Callable[[], None]) -> None:
-        if not self._without_room:
-            self._loop.call_later(ROOM_CHECK_INTERVAL_S, self._check_room)
-        self._without_room.append((connection, resume))
+    def wait_for_memory(self, connection: ServerConnection, resume: Callable[[], None]) -> None:
+        if not self._without_memory:
+            self._loop.call_later(MEMORY_CHECK_INTERVAL_S, self._check_memory)
+        self._without_memory.append((connection, resume))
 
-    def _check_room(self) -> None:
-        waiting, self._without_room = self._without_room, []
+    def _check_memory(self) -> None:
+        waiting, self._without_memory = self._without_memory, []
         for connection, resume in waiting:
-            if self.has_room(connection):
+            if self.has_memory(connection):
                 resume()
             elif not connection.closed:
-                self.wait_for_room(connection, resume)
+                self.wait_for_memory(connection, resume)
 
     def submit(self, draft: ReplyDraft) -> None:
         if not draft.needs_sync and not draft.unconfirmed:

@@ -1,7 +1,7 @@
 """The way of a write through a node: from its frame, past the claims of transactions, into a group commit.
 
     cold_writes   fetches what a WRITE will read from the disk, before anything else
-    write_room    memory for the reply to a pop, and for large writes that have to wait
+    write_memory  memory for the reply to a pop, and for large writes that have to wait
     write_frames  converts a WRITE frame to writes of the store, and their outcomes to a reply
     queued_write  a write, with its deadline and whatever else decides when it gets into a group
     write_queue   the writes that wait for their group

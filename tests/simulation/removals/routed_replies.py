@@ -4,7 +4,7 @@ from shardkv.transport.serving.admission.open_requests import OpenRequests
 from shardkv_router.client_request import ClientRequest
 from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeCalls
-from shardkv_router.page_room import PageRoom
+from shardkv_router.page_memory import PageMemory
 from shardkv_router.read_credits import ReadCredits
 
 SLOW_LINK = "A slow link ends calls"
@@ -43,6 +43,6 @@ ROUTED_REPLY_REMOVALS = {
     "O16/pages": (
         "scans_cross_a_slow_link_behind_a_router",
         SLOW_LINK,
-        (PageRoom.wait_while_arriving, "if added_s > 0 and", "if False and"),
+        (PageMemory.wait_while_arriving, "if added_s > 0 and", "if False and"),
     ),
 }

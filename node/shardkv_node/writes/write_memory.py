@@ -1,7 +1,7 @@
-"""`WriteRoom`: finds memory for the reply to a pop, and keeps writes that cannot proceed out of the memory of others.
+"""`WriteMemory`: finds memory for the reply to a pop, and keeps writes that cannot proceed out of the memory of others.
 
 Some such writes are set aside in their pool. The values of further ones wait in a file, and return in order. Without
-room on the disk, or in memory for their keys, those writes are refused.
+disk space, or memory for their keys, those writes are refused.
 
 Invariant: a write that it delays or refuses has had no effect.
 """
@@ -45,7 +45,7 @@ class _SpilledWrite:
     """The memory of its keys and rows, which stay."""
 
 
-class WriteRoom:
+class WriteMemory:
     """Its methods require frames whose rows have routes. `handle` gets the writes that return from a spill."""
 
     def __init__(
@@ -61,7 +61,7 @@ class WriteRoom:
         self._is_scheduled = False
 
     def reserve_pop(self, opened: OpenRequest, frame: Write) -> bool:
-        """Take room for the present value of the key, as `reserve_reply` does."""
+        """Take memory for the present value of the key, as `reserve_reply` does."""
         size = 0
         if (tablet := self._ownership.tablets.get((frame.routes or [0])[0])) is not None:
             with suppress(StorageError):  # the write meets it again, and may leave it to a healthy replica

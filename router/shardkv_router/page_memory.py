@@ -1,7 +1,7 @@
-"""`PageRoom`: the memory for the pages that nodes send for one call of a client, such as a scan.
+"""`PageMemory`: the memory for the pages that nodes send for one call of a client, such as a scan.
 
-The router learns their size only when they start to arrive. If it has no room then, it skips them, and the whole call
-runs again when it has. So a call that waits holds no page. The time in which they arrive is added to the
+The router learns their size only when they start to arrive. If it has no memory for them then, it skips them, and the
+whole call runs again when it has. So a call that waits holds no page. The time in which they arrive is added to the
 deadline of the call (O16).
 """
 
@@ -18,7 +18,7 @@ from shardkv.wire.frames import Reply
 from shardkv_router.retry import LAST_TRY_S
 
 
-class PageRoom:
+class PageMemory:
     """`nodes`: how many may send a page for the call."""
 
     __slots__ = ("_allotted_bytes", "_nodes", "_opened", "_received_bytes", "_started_at", "added_s", "has_skipped")
@@ -49,7 +49,7 @@ class PageRoom:
                     self.added_s += added_s
 
     def takes(self, size: int) -> bool:
-        """Take room for a page, and with the first one for those of the other nodes. Returns whether there is any."""
+        """Take memory for a page, and with the first one for those of the other nodes. Returns whether there is any."""
         connection, call = self._opened.connection, self._opened.request
         self._received_bytes += size
         if self._received_bytes > self._allotted_bytes and not self.has_skipped:
@@ -61,17 +61,17 @@ class PageRoom:
         return not self.has_skipped
 
 
-PAGE_ROOM = ContextVar[PageRoom | None]("page_room", default=None)
+PAGE_MEMORY = ContextVar[PageMemory | None]("page_memory", default=None)
 """That of the call which the current task works for, if it only reads."""
 
 
 class PageReceiver:
     """The callback for one reply of a node, which completes a future."""
 
-    __slots__ = ("_future", "_room")
+    __slots__ = ("_future", "_memory")
 
-    def __init__(self, room: PageRoom, future: asyncio.Future[Reply | ShardKVError]) -> None:
-        self._room = room
+    def __init__(self, memory: PageMemory, future: asyncio.Future[Reply | ShardKVError]) -> None:
+        self._memory = memory
         self._future = future
 
     def __call__(self, reply: Reply | ShardKVError) -> None:
@@ -79,7 +79,7 @@ class PageReceiver:
             self._future.set_result(reply)
 
     def takes_reply(self, size: int) -> bool:
-        if not self._future.done() and not self._room.takes(size):
+        if not self._future.done() and not self._memory.takes(size):
             self._future.set_exception(CallPostponed())
             self._future.exception()  # marks it as retrieved: its task may be cancelled first
         return not self._future.done()
