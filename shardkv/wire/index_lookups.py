@@ -10,7 +10,7 @@ from itertools import accumulate
 from shardkv.wire.messages import Page
 
 
-def room_in(page: Page, page_bytes: int) -> int:
+def bytes_left_in(page: Page, page_bytes: int) -> int:
     """Return the number of bytes that the rows of a page leave for its targets."""
     return page_bytes - sum(map(len, page.keys)) - sum(map(len, page.values or ()))
 
@@ -34,4 +34,4 @@ def merged_targets(merged: Page, pages: Sequence[Page], page_bytes: int) -> list
         if page.targets is None:
             return None
         by_key.update(zip(page.keys, page.targets, strict=False))
-    return fitted([*map(by_key.get, merged.keys)], room_in(merged, page_bytes)) if pages else None
+    return fitted([*map(by_key.get, merged.keys)], bytes_left_in(merged, page_bytes)) if pages else None

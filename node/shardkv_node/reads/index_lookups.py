@@ -11,7 +11,7 @@ from typing import cast
 from shardkv.limits import Limits
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.wire.frames import route_of
-from shardkv.wire.index_lookups import fitted, room_in
+from shardkv.wire.index_lookups import bytes_left_in, fitted
 from shardkv.wire.messages import Follow, Page, ScanRequest
 from shardkv_node.engine.store import Store
 from shardkv_node.reads.read_gate import ReadGate
@@ -55,7 +55,7 @@ class IndexLookupReader:
             return tablets
         keys = [*map(follow.prefix.__add__, page.values or ())]
         homes = [*map(self._served.get, view.routes_of(keys))] if keys else []
-        targets = self._read(keys, homes, room_in(page, min(scan.page_bytes, PAGE_BYTES_MAX)))
+        targets = self._read(keys, homes, bytes_left_in(page, min(scan.page_bytes, PAGE_BYTES_MAX)))
         used = [tablet for tablet in {*tablets, guarding, *homes} if tablet is not None]
         if self._gate.is_too_early(used):
             return tablets

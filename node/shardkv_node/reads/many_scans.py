@@ -71,7 +71,7 @@ class PagesBuilder:
         """
         request = self._request
         pages: list[Page] = []
-        room_bytes = self._bytes_max - self.bytes
+        bytes_left = self._bytes_max - self.bytes
         rows = size = 0
         ends_at = monotonic() + STEP_S_MAX
         for number in range(len(self.pages), len(request.ranges)):
@@ -85,7 +85,7 @@ class PagesBuilder:
                     stop,
                     reverse=request.reverse,
                     limit=min(limit, STEP_ROWS),
-                    bytes_max=min(room_bytes - size, STEP_BYTES),
+                    bytes_max=min(bytes_left - size, STEP_BYTES),
                     keys_only=request.keys_only,
                     with_expiries=request.for_transaction,
                     with_versions=request.for_transaction,
@@ -97,7 +97,7 @@ class PagesBuilder:
                     raise
                 break  # the next step fetches it, and need not read these again
             page_bytes = sum(map(len, found.keys)) + sum(map(len, found.values))
-            if number and size + page_bytes > room_bytes:
+            if number and size + page_bytes > bytes_left:
                 break  # only the first row of an answer may exceed its size
             page = Page(found.keys, None if request.keys_only else found.values, found.frontier, None)
             if request.for_transaction:
@@ -109,7 +109,7 @@ class PagesBuilder:
             pages.append(page)
             size += page_bytes
             rows += found.examined + SEEK_ROWS * len(scanned)
-            if rows >= STEP_ROWS or size >= STEP_BYTES or size >= room_bytes or monotonic() >= ends_at:
+            if rows >= STEP_ROWS or size >= STEP_BYTES or size >= bytes_left or monotonic() >= ends_at:
                 break
         self._step_bytes = size
         return pages
