@@ -6,7 +6,8 @@ docs/backup-rules.md has the exact behavior of each command.
 
     results, times        what the functions return, and the times that users pass
     location              the stored formats, and access to them
-    cluster, cut          reach the nodes, and pin all shards at one moment
+    cluster, consistent_snapshot
+                          reach the nodes, and pin all shards at one moment
     time_limit            ends a whole backup or restore
     caches                finds the caches that backups must have
     followers             chooses the replica of each shard whose files the location has
@@ -20,7 +21,8 @@ docs/backup-rules.md has the exact behavior of each command.
 Invariants: the manifest of a backup is written last, so a backup is complete or absent. Any command may be killed at
 any step. Nothing is deleted that a remaining backup may need.
 
-The tests are in tests/shardkv/backup/. tests/simulation/removals/cuts.py removes the rules, which have the letter F.
+The tests are in tests/shardkv/backup/. tests/simulation/removals/barriers.py removes the rules, which have the letter
+F.
 """
 
 from shardkv.backup.maintenance import list_backups, list_periods, unlock_backups, verify_backups

@@ -12,7 +12,7 @@ from typing import cast
 
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.cut import caches_of
+from shardkv.backup.consistent_snapshot import caches_of
 from shardkv.backup.results import Progress
 from shardkv.errors import ShardKVError, UnknownKeyspace, UnknownOperation, UnsupportedFormat
 from shardkv.key_owners import KINDS, search

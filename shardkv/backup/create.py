@@ -1,4 +1,4 @@
-"""Takes a backup: a cut, then the dumps and the new tables of all nodes in parallel, then the manifest.
+"""Takes a backup: a barrier, then the dumps and the new tables of all nodes in parallel, then the manifest.
 
 Invariant: a table is never deleted here, and is replaced only by a checked copy of itself.
 """
@@ -18,15 +18,15 @@ import msgspec
 
 from shardkv.backup.caches import Clients, mark_caches
 from shardkv.backup.cluster import PAUSE_MAX_S, RETRIED, Cluster, NodeLink
-from shardkv.backup.cut import (
-    Cut,
-    CutBudget,
+from shardkv.backup.consistent_snapshot import (
+    BarrierBudget,
+    ConsistentSnapshot,
     PinnedNode,
     caches_of,
     check_chosen,
-    cut_patiently,
     existing_keyspaces,
     prepare,
+    take_snapshot_patiently,
 )
 from shardkv.backup.followers import Followers
 from shardkv.backup.location import format, records
@@ -46,9 +46,9 @@ from shardkv.topology.view import Topology
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard
 from shardkv.wire.messages import Op
 
-CUTS_WITHOUT_PROGRESS_MAX = 5
-"""If the copy fails, the backup starts over with a new cut, and keeps the tables that it has. It gives up only after
-this many cuts in a row that have brought no replica closer to being complete than it has been before."""
+SNAPSHOTS_WITHOUT_PROGRESS_MAX = 5
+"""If the copy fails, the backup starts over with a new barrier, and keeps the tables that it has. It gives up only
+after this many barriers in a row that have brought no replica closer to being complete than it has been before."""
 
 
 class _DamagedSource(StorageError):
@@ -161,7 +161,7 @@ class _BackupRun:
         self._least_missing: dict[tuple[str, int], int] = {}
         """By store and shard: the fewest bytes that were left to copy. New tables alone are no progress: while one
         shard always fails, those of the others would keep the backup running forever."""
-        self._cuts_without_progress = 0
+        self._snapshots_without_progress = 0
 
     def run(self, keyspaces: Collection[str] | None, *, by_follow: bool, is_interim: bool) -> Manifest:
         objects, opened = self._objects, format.record_of(self._id, format.OPEN)
@@ -204,22 +204,22 @@ class _BackupRun:
         with suppress(*RETRIED):
             prepare(cluster, keyspaces, followers)
         cluster.on_progress(Progress("pinning"))
-        take_cut = partial(
-            cut_patiently,
+        take_snapshot = partial(
+            take_snapshot_patiently,
             cluster,
             keyspaces,
-            CutBudget(),
+            BarrierBudget(),
             cluster.timeout_s,
             followers=followers,
             on_failure=self._report,
         )
         while True:
             try:
-                with closing(take_cut()) as cut:
+                with closing(take_snapshot()) as snapshot:
                     followers.failures.clear()
-                    self._cuts_without_progress += 1
+                    self._snapshots_without_progress += 1
                     try:
-                        manifest = self._copy_cut(cut)
+                        manifest = self._copy_snapshot(snapshot)
                         if (error := self._lost_file(manifest)) is None:
                             return manifest
                     except (*RETRIED, UploadInterrupted) as failure:
@@ -227,13 +227,13 @@ class _BackupRun:
             except _DamagedSource as damage:
                 if (damage.node, damage.shard) in followers.damaged or not self._wait_for_other_primary(damage):
                     raise
-                self._cuts_without_progress = 0  # each shard of a bad disk may need a cut
+                self._snapshots_without_progress = 0  # each shard of a bad disk may need a barrier
                 followers.damaged.add((damage.node, damage.shard))
                 continue
             if isinstance(error, Overloaded):
-                self._cuts_without_progress = 0
+                self._snapshots_without_progress = 0
                 time.sleep(overload_pause_s(error))
-            elif self._cuts_without_progress >= CUTS_WITHOUT_PROGRESS_MAX:
+            elif self._snapshots_without_progress >= SNAPSHOTS_WITHOUT_PROGRESS_MAX:
                 raise error
             self._report(error)
 
@@ -255,7 +255,7 @@ class _BackupRun:
         return True
 
     def _lost_file(self, manifest: Manifest) -> ShardKVError | None:
-        """Check for files that were lost, or found damaged, during the copy. The next cut copies them.
+        """Check for files that were lost, or found damaged, during the copy. The next barrier copies them.
 
         A mark beside a file that this run has checked is about its predecessor.
         """
@@ -269,8 +269,11 @@ class _BackupRun:
         self._repository.marks |= now.marks
         return next(iter(errors.values()), None)
 
-    def _copy_cut(self, cut: Cut) -> Manifest:
-        transfer, topology = Transfer("copying", self._cluster.on_progress, self._cluster.rate_bytes_s), cut.topology
+    def _copy_snapshot(self, snapshot: ConsistentSnapshot) -> Manifest:
+        transfer, topology = (
+            Transfer("copying", self._cluster.on_progress, self._cluster.rate_bytes_s),
+            snapshot.topology,
+        )
         saved: dict[int, SavedShard] = {}
         failures: list[ShardKVError] = []
 
@@ -281,11 +284,11 @@ class _BackupRun:
             except RETRIED as error:
                 failures.append(error)
 
-        transfer.run([partial(copy, node) for node in cut.nodes])
+        transfer.run([partial(copy, node) for node in snapshot.nodes])
         if failures:
             raise failures[0]
         keyspaces = []
-        for name in cut.keyspaces:
+        for name in snapshot.keyspaces:
             view = topology.keyspaces[name]
             document, shards = topology.keyspace_documents[name], [saved[shard.id] for shard in view.shards]
             keyspaces.append(
@@ -303,13 +306,13 @@ class _BackupRun:
         return Manifest(
             id=self._id,
             cluster_id=topology.cluster.cluster_id if topology.cluster is not None else "",
-            taken_ms=cut.taken_ms,
-            term=cut.term,
+            taken_ms=snapshot.taken_ms,
+            term=snapshot.term,
             keyspaces=keyspaces,
-            documents=cut.documents,
+            documents=snapshot.documents,
             copied_bytes=sum(self._written.values()),
-            pause_ms=cut.pause_ms,
-            omitted=[name for name in existing_keyspaces(topology) if name not in cut.keyspaces],
+            pause_ms=snapshot.pause_ms,
+            omitted=[name for name in existing_keyspaces(topology) if name not in snapshot.keyspaces],
             caches=caches_of(topology),
             starts=starts_to_store(topology),
         )
@@ -340,7 +343,7 @@ class _BackupRun:
             missing_bytes[number] -= size
             if missing_bytes[number] < self._least_missing.get((prefix, number), inf):
                 self._least_missing[prefix, number] = missing_bytes[number]
-                self._cuts_without_progress = 0
+                self._snapshots_without_progress = 0
             if failures:
                 return
         for shard in node.shards:

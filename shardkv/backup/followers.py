@@ -1,10 +1,11 @@
 """`Followers`: lets a backup read a shard from a follower, if the location has more of its files than of the primary's.
 
 Each replica writes tables of its own. After a restart or a failover, the location has none of the new primary's, and
-reading that would copy the whole shard again. The primaries still take the cut. While they hold the writes, the chosen
-followers pin their copies at the primaries' positions.
+reading that would copy the whole shard again. The primaries still take the barrier. While they hold the writes, the
+chosen followers pin their copies at the primaries' positions.
 
-F10  A follower pins once it has applied its primary's position, and before the cut ends, so both have the same rows.
+F10  A follower pins once it has applied its primary's position, and before the barrier ends, so both have the same
+rows.
 """
 
 from collections import Counter, defaultdict
@@ -21,7 +22,7 @@ from shardkv.wire.messages import Op
 
 SHARDS_IN_A_CALL = 64
 FAILURES_MAX = 3
-"""A follower that fails this many cuts in a row is left out. That costs a copy, but the backup continues."""
+"""A follower that fails this many barriers in a row is left out. That costs a copy, but the backup continues."""
 
 
 class Followers:
@@ -31,7 +32,7 @@ class Followers:
         self._cluster = cluster
         self._stored = stored
         self.failures = Counter[str]()
-        """By node: the cuts that it has failed as a follower, since the last one that succeeded."""
+        """By node: the barriers that it has failed as a follower, since the last one that succeeded."""
         self.damaged: set[tuple[str, int]] = set()
         """The nodes and shards of the copies that cannot be read."""
 

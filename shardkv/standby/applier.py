@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED
-from shardkv.backup.cut import saved_keyspaces
+from shardkv.backup.consistent_snapshot import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import Change
 from shardkv.backup.location.format import BackupDamage, MissingObject

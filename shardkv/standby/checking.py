@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.cut import saved_keyspaces
+from shardkv.backup.consistent_snapshot import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import PROMOTED, PromotionRecords

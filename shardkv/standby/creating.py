@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from shardkv.backup.cut import caches_of, saved_keyspaces
+from shardkv.backup.consistent_snapshot import caches_of, saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.backup.location.repository import Location

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from shardkv.backup.cut import caches_of
+from shardkv.backup.consistent_snapshot import caches_of
 from shardkv.standby.positions import Positions
 from shardkv.standby.writer import SoleWriter
 from shardkv.topology.documents import KeyspaceDocument, SizeLimit

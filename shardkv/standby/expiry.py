@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.cut import saved_keyspaces
+from shardkv.backup.consistent_snapshot import saved_keyspaces
 from shardkv.backup.restoring.swap_checks import report_of
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
 from shardkv.standby.positions import Positions

@@ -7,7 +7,7 @@ from itertools import takewhile
 
 import msgspec
 
-from shardkv.backup.cut import saved_keyspaces
+from shardkv.backup.consistent_snapshot import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import Identity, MarkedRole
 from shardkv.errors import StorageError, UnsupportedFormat

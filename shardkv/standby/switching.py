@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.caches import mark_caches
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.cut import saved_keyspaces
+from shardkv.backup.consistent_snapshot import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.repository import Location
 from shardkv.backup.results import Progress
@@ -342,7 +342,7 @@ def _wait_for_marks(
     read: Callable[[], LastMarks],
     check_limit: Callable[[str], None] = lambda cause: None,
 ) -> LastMarks:
-    """Return marks of all keyspaces whose cuts were taken after the writer's last change of the role."""
+    """Return marks of all keyspaces whose barriers were taken after the writer's last change of the role."""
 
     def is_new(name: str) -> bool:
         role = changes.mark(marks.ends[name].name).role if name in marks.ends else None

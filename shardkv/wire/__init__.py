@@ -9,7 +9,8 @@
     access_scope     the keys and shards that a call names
     hello            the handshake
     checks           validates keys, values and ranges
-    cut_hold         how long a cut may hold writes
+    barrier_timeouts
+                     how long a barrier may hold writes
     blocked_errors   the refusals that ask for a retry in a frame of its own
     index_lookups    limits and merges the rows that the values of a page name
     rows, spans      split and join frames; arithmetic of ranges

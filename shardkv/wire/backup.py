@@ -16,11 +16,11 @@ class BackupPin(Message):
     is_mark: bool = False
     """Pin nothing: only the versions are wanted."""
     hold_ms: Natural = 0
-    """For how long the node may hold its writes; see cut_hold.py."""
+    """For how long the node may hold its writes; see barrier_timeouts.py."""
     on_followers: IntColumn = []
     """The shards that followers will pin. The node holds their writes too, and returns their positions."""
     checks_moment: bool = False
-    """Whether the sender checks that a standby is at a whole moment. A standby refuses any other cut."""
+    """Whether the sender checks that a standby is at a whole moment. A standby refuses any other barrier."""
 
 
 class BackupPinned(Message):
@@ -45,7 +45,7 @@ class ListedTables(Message):
 
 
 class FollowerPin(Message):
-    """Pins replicas while their primaries hold a cut. Answered with `BackupPinned`, and needs no BACKUP_RESUME."""
+    """Pins replicas while their primaries hold a barrier. Answered with `BackupPinned`, and needs no BACKUP_RESUME."""
 
     positions: Annotated[list[tuple[int, int, int]], msgspec.Meta(max_length=COLUMN_LENGTH_HARD_MAX)]
     """Each shard, with the epoch and version that its primary has returned."""

@@ -11,7 +11,7 @@ from shardkv.transport.serving.admission import memory_budget
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
-from shardkv.wire.snapshot import CutPlan, CutShard, EndCut, InSnapshot, SnapshotName
+from shardkv.wire.snapshot import BarrierPlan, BarrierShard, EndBarrier, InSnapshot, SnapshotName
 from shardkv.wire.transactions import OWNER_BYTES, Claimed, ClaimedRows, ClaimKind, ClaimRequest
 from shardkv_node.engine.write_admission import SLOWED, STALLED
 from shardkv_node.writes.claims.queue import Claim, Purpose
@@ -114,9 +114,11 @@ async def test_a_page_of_a_snapshot_stops_at_its_first_step_without_room(tmp_pat
     async with serving(tmp_path) as world, world.peer() as peer:
         await world.ask(put(*(tag_in(world, 1) + key for key in (b"a", b"b", b"c")), value=LARGE))
         name, shard = SnapshotName(b"", None, bytes(16)), world.node._views.newest.shards[1]
-        plan = CutPlan(name, "default", "hash", 60_000, [CutShard(1, 1, "node-1", shard.start, shard.stop)], 5000)
+        plan = BarrierPlan(
+            name, "default", "hash", 60_000, [BarrierShard(1, 1, "node-1", shard.start, shard.stop)], 5000
+        )
         await peer.call(Op.CUT, plan, timeout_s=5)
-        await peer.call(Op.END_CUT, EndCut(name.id), timeout_s=5)
+        await peer.call(Op.END_CUT, EndBarrier(name.id), timeout_s=5)
         scan = call(Op.SCAN, ScanRequest(b"", None, False, False, 9, MIB, [(1, 1)]))
         with without_room_for_replies(world) as pool:
             reply = sent(peer, call(Op.READ_CUT, InSnapshot(name, raw(scan))))

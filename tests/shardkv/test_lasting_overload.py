@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import Overloaded
-from shardkv.backup import cluster, create, cut
+from shardkv.backup import cluster, consistent_snapshot, create
 from shardkv.client.blocking import client_partitions
 from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core import retries, watch_groups
@@ -119,11 +119,11 @@ def test_the_steps_of_a_backup_or_restore_outlast_their_timeout(monkeypatch):
 
     attempts = count(1)
     monkeypatch.setattr("shardkv.base.retrying.time", racing_clock())
-    monkeypatch.setattr(cut, "time", racing_clock())
-    monkeypatch.setattr(cut, "take_cut", attempt)
+    monkeypatch.setattr(consistent_snapshot, "time", racing_clock())
+    monkeypatch.setattr(consistent_snapshot, "take_snapshot", attempt)
     busy = cluster.Cluster(None, 30, 0, print)
     assert busy.retrying(attempt, lambda error: None) == "done"
-    assert cut.cut_patiently(busy, None, cut.CutBudget(), 30) == "done"
+    assert consistent_snapshot.take_snapshot_patiently(busy, None, consistent_snapshot.BarrierBudget(), 30) == "done"
 
 
 @pytest.mark.long
@@ -131,7 +131,7 @@ def test_a_backup_and_the_restore_of_a_prefix(tmp_path, monkeypatch):
     def refusing(link, op, *arguments, send=cluster.NodeLink.send, **options):
         if op in (Op.BACKUP_SHARD, Op.RESTORE_INSTALL):
             sent[op] += 1
-            if sent[op] <= create.CUTS_WITHOUT_PROGRESS_MAX + 1:
+            if sent[op] <= create.SNAPSHOTS_WITHOUT_PROGRESS_MAX + 1:
                 raise behind()
         send(link, op, *arguments, **options)
 

@@ -21,7 +21,7 @@ def following(world, location, **options):
 
     def moment():
         now_ms, stored_ms = time.time() * 1000, 0
-        while stored_ms <= now_ms + 100:  # a cut may start before the call, and be timed after it
+        while stored_ms <= now_ms + 100:  # a barrier may start before the call, and be timed after it
             until(lambda: not moments.empty() or (running.done() and running.result()), timeout_s=60)
             stored_ms = moments.get()
         return format_time(stored_ms)

@@ -1,4 +1,4 @@
-"""Gets a store ready for a cut, so that the next backup need not copy the same rows again.
+"""Gets a store ready for a barrier, so that the next backup need not copy the same rows again.
 
 A dump is copied every time, so large memtables are flushed. A store that has become idle after many writes is about to
 rewrite its tables, so that is awaited. One that is still written to never comes to rest, and is not waited for.

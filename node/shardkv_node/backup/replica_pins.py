@@ -38,13 +38,13 @@ class BackupReplicas:
         """Return the position up to which the engine has a tablet. Raises ShardUnavailable."""
         chain = self._replication.storage.chains.get(tablet)
         if chain is None:
-            raise ShardUnavailable("A shard has lost its followers during the cut.")
+            raise ShardUnavailable("A shard has lost its followers during the write barrier.")
         return chain.applied.epoch, chain.applied.version
 
     async def pin_at[T](self, positions: Mapping[int, Position], pin: Callable[[dict[int, int]], T]) -> T:
         """Apply the shards up to these committed positions, and call `pin` with the tablet of each.
 
-        A replica may be further by then. Under a cut, later batches have only hidden rows. Raises ShardUnavailable.
+        A replica may be further by then. Under a barrier, later batches have only hidden rows. Raises ShardUnavailable.
         """
         pending = {
             chain: position

@@ -1,7 +1,7 @@
 """`BackupService`: answers the BACKUP and RESTORE calls of PROTOCOL.md.
 
-Invariants: a connection has at most one cut or upload, which ends with it, or with the first call that fails. Its calls
-run one at a time.
+Invariants: a connection has at most one barrier or upload, which ends with it, or with the first call that fails. Its
+calls run one at a time.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from shardkv.transport.serving.server_connection import OpenRequest, ServerConne
 from shardkv.wire import backup as wire
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Op
-from shardkv_node.backup.cut import CutPins, FollowerPins, Pins
+from shardkv_node.backup.pins import FollowerPins, Pins, PrimaryPins
 from shardkv_node.backup.prepare import prepare
 from shardkv_node.backup.replica_pins import BackupReplicas
 from shardkv_node.backup.upload import Upload
@@ -43,7 +43,7 @@ class BackupService:
             Op.BACKUP_TABLES: self._list_tables,
             Op.BACKUP_PIN: self._pin,
             Op.BACKUP_PIN_FOLLOWER: self._pin_follower,
-            Op.BACKUP_RESUME: lambda connection, call: self._session(connection, CutPins).resume(),
+            Op.BACKUP_RESUME: lambda connection, call: self._session(connection, PrimaryPins).resume(),
             Op.BACKUP_SHARD: self._describe,
             Op.BACKUP_READ: self._read,
             Op.RESTORE_BEGIN: self._begin,
@@ -78,7 +78,7 @@ class BackupService:
         self._tasks.cancel()
         await self._tasks.wait()
 
-    def _session[T: (Pins, CutPins, Upload)](self, connection: ServerConnection, kind: type[T]) -> T:
+    def _session[T: (Pins, PrimaryPins, Upload)](self, connection: ServerConnection, kind: type[T]) -> T:
         session = self._sessions.get(connection)
         if not isinstance(session, kind):
             raise InvalidArgument("This call must follow a BACKUP_PIN or RESTORE_BEGIN on the same connection.")
@@ -94,8 +94,10 @@ class BackupService:
     async def _pin(self, connection: ServerConnection, call: Call) -> wire.BackupPinned:
         self._end_session(connection)
         connection.has_priority = True  # the writes that it holds must not delay its BACKUP_RESUME
-        self._sessions[connection] = cut = CutPins(self._context, self._replicas, wire.BackupPin.decode(call.payload))
-        return await cut.pin()
+        self._sessions[connection] = barrier = PrimaryPins(
+            self._context, self._replicas, wire.BackupPin.decode(call.payload)
+        )
+        return await barrier.pin()
 
     async def _list_tables(self, connection: ServerConnection, call: Call) -> wire.ListedTables:
         connection.has_priority = True  # a BACKUP_PIN_FOLLOWER may be next, for which the primaries hold their writes

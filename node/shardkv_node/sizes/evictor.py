@@ -142,7 +142,7 @@ class Evictor:
         candidates, owed_bytes = self._shard.candidates, self.owed_bytes
         queue = self._committer.claims.queues.get(write.tablet)
         claims = [] if queue is None else queue.obstacles_to_writes()
-        if any(claim.purpose is Purpose.CUT for claim in claims):  # it ends in a moment
+        if any(claim.purpose is Purpose.BARRIER for claim in claims):  # it ends in a moment
             return
         keys, freed_bytes = list[bytes](), 0
         for key, read_at in zip([*candidates], self._reads.stamps(candidates, repeat(0)), strict=True):

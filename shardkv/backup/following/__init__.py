@@ -16,6 +16,6 @@ can be restored. ../location/changes_format.py has the format.
 Invariant: the objects up to a mark have the last change of each key before it, and a mark never divides a
 transaction.
 
-The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/removals/cuts.py and
+The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/removals/barriers.py and
 removals/retention.py.
 """

@@ -1,7 +1,7 @@
 """Joins the drops of single shards, which a watch reports, into the drops of a mark (F14). Pure.
 
-A drop takes no version, so versions cannot tell whether it came before a cut. The ids of shards can: it replaces each
-shard by a child with a higher one.
+A drop takes no version, so versions cannot tell whether it came before a barrier. The ids of shards can: it replaces
+each shard by a child with a higher one.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,14 +15,14 @@ from shardkv.topology.documents import KeyRange, Partition
 
 
 def drops_up_to(marked: Versions, parts: Iterable[ShardDrop]) -> dict[KeyRange, list[ShardDrop]]:
-    """Return by range the parts that came before a cut. Raises ShardUnavailable if that is unknown for one."""
+    """Return by range the parts that came before a barrier. Raises ShardUnavailable if that is unknown for one."""
     by_range = defaultdict[KeyRange, list[ShardDrop]](list)
     for part in parts:
         shard = marked.shard_at(part.low)
         if shard >= part.child:
             by_range[part.start, part.stop].append(part)
         elif shard > part.parent:  # it was replaced again before it had a history of its own
-            raise ShardUnavailable(f"Shard {shard} was being replaced during the cut.")
+            raise ShardUnavailable(f"Shard {shard} was being replaced during the write barrier.")
     return by_range
 
 

@@ -29,7 +29,7 @@ class SeriesEndTracker:
         self.ends: dict[str, SeriesEnd] = {}
         """By series."""
         self._data_at: dict[str, float | None] = {}
-        """By series: when the data of its last cut was current, on the monotonic clock. None: unknown."""
+        """By series: when the data of its last barrier was current, on the monotonic clock. None: unknown."""
         self._has_written = False
 
     def note(self, end: SeriesEnd, data_at: float | None) -> None:

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.cut import caches_of, connect, saved_keyspaces
+from shardkv.backup.consistent_snapshot import caches_of, connect, saved_keyspaces
 from shardkv.backup.following.retention_holds import end_own_holds, is_foreign, tag_of
 from shardkv.backup.following.series_maintenance import newest_series
 from shardkv.backup.following.series_writer import cluster_id_of

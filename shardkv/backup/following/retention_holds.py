@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.backup.cluster import STEP_TIMEOUT_S, Cluster
-from shardkv.backup.cut import connect
+from shardkv.backup.consistent_snapshot import connect
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.format import ENCRYPTED
 from shardkv.backup.location.s3_address import S3Address

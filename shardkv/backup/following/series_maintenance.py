@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import RETRIED, Cluster
+from shardkv.backup.consistent_snapshot import BarrierBudget, saved_keyspaces, take_snapshot_patiently
 from shardkv.backup.create import create
-from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
 from shardkv.backup.following.retention_holds import (
     READER_BYTES,
     Predecessor,
@@ -230,7 +230,7 @@ class StartedSeries:
 def start_series(
     cluster: Cluster,
     context: WriterContext,
-    budgets: Mapping[str, CutBudget],
+    budgets: Mapping[str, BarrierBudget],
     new: Collection[str],
     predecessors: Mapping[str, Predecessor],
     last_number: int,
@@ -246,7 +246,7 @@ def start_series(
     }
 
     def start_watch(name: str) -> None:
-        _try_cut(cluster, name, budgets[name])
+        _try_barrier(cluster, name, budgets[name])
         if name in predecessors and predecessors[name].reader != writers[name].reader:
             # Nothing would confirm them any more.
             end_own_holds(cluster, {name: predecessors[name].reader}, context.tag)
@@ -282,7 +282,7 @@ def back_up_series(
     """
     existing = saved_keyspaces(cluster.topology())
     names = [name for name in existing if name not in failing]
-    available = {*names} - _problems_of(lambda name: _try_cut(cluster, name, CutBudget()), names).keys()
+    available = {*names} - _problems_of(lambda name: _try_barrier(cluster, name, BarrierBudget()), names).keys()
     if not waiting & available:
         return ""
     if urgent & available and available - urgent:
@@ -292,8 +292,8 @@ def back_up_series(
     return create(cluster, location, full=False, keyspaces=keyspaces, for_series=id).id
 
 
-def _try_cut(cluster: Cluster, keyspace: str, budget: CutBudget) -> None:
-    cut_patiently(cluster, [keyspace], budget, min(LATE_S, cluster.timeout_s), is_mark=True).close()
+def _try_barrier(cluster: Cluster, keyspace: str, budget: BarrierBudget) -> None:
+    take_snapshot_patiently(cluster, [keyspace], budget, min(LATE_S, cluster.timeout_s), is_mark=True).close()
 
 
 def _problems_of(attempt: Callable[[str], None], keyspaces: list[str]) -> dict[str, str]:

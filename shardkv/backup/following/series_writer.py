@@ -12,7 +12,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from shardkv.backup.cluster import RETRIED
-from shardkv.backup.cut import Cut, existing_keyspaces
+from shardkv.backup.consistent_snapshot import ConsistentSnapshot, existing_keyspaces
 from shardkv.backup.following.change_buffer import ChangeBuffer
 from shardkv.backup.following.drops import drops_up_to, joined
 from shardkv.backup.following.retention_holds import READER_BYTES, Predecessor, reader_of, tagged
@@ -79,11 +79,11 @@ class WriterContext:
     def keep_ms(self) -> int:
         return round(1000 * self.keep_s)
 
-    def role_in(self, cut: Cut) -> MarkedRole:
-        role = cut.topology.role
+    def role_in(self, snapshot: ConsistentSnapshot) -> MarkedRole:
+        role = snapshot.topology.role
         upstream = None
-        if cut.summary is not None:
-            upstream = cut.summary.upstream or Upstream([Origin(role.peer, role.location)])
+        if snapshot.summary is not None:
+            upstream = snapshot.summary.upstream or Upstream([Origin(role.peer, role.location)])
         return MarkedRole(
             role.changes,
             role.ancestors,
@@ -103,11 +103,11 @@ class WriterContext:
         )
 
 
-def _source_ms(cut: Cut) -> int | None:
+def _source_ms(snapshot: ConsistentSnapshot) -> int | None:
     """Return the `source_ms` of a mark. A cluster that is deleting its data to become a standby has no copy either."""
-    role = cut.topology.role
-    if cut.summary is not None:
-        return cut.summary.taken_ms
+    role = snapshot.topology.role
+    if snapshot.summary is not None:
+        return snapshot.summary.taken_ms
     return 0 if role.state == "frozen" and not role.is_switching else None
 
 
@@ -131,7 +131,7 @@ def why_no_proof(stored: KnownStarts | None, topology: Topology) -> str:
 
 
 class SeriesWriter:
-    """Call `resume`, or `watch` and `begin`; then `store_changes` or `store_moment` for each cut.
+    """Call `resume`, or `watch` and `begin`; then `store_changes` or `store_moment` for each snapshot.
 
     One thread at a time may use it.
     """
@@ -155,7 +155,7 @@ class SeriesWriter:
         self._stored_cursor = ""
         self._buffer = ChangeBuffer()
         self._mark: Mark | None = None
-        """The last one stored. `_quiet_ms` is the last time at which a cut has found its versions."""
+        """The last one stored. `_quiet_ms` is the last time at which a snapshot has found its versions."""
         self._quiet_ms = 0
         self._end: SeriesEnd | None = None
         """None: the next moment needs an object, even if nothing has changed."""
@@ -238,7 +238,7 @@ class SeriesWriter:
     def begin(self, backup: str) -> None:
         """Start a series. Requires: no backup with this id or a higher number had started when the watch did."""
         self.last = Stored(f"{backup}.{self.identity[0]}", 0)
-        with suppress(StorageError, SeriesEnded, *RETRIED):  # the next cut repeats the write, and reports its failure
+        with suppress(StorageError, SeriesEnded, *RETRIED):  # the next snapshot repeats the write, and reports errors
             self._store(None)
 
     def check_identity(self, topology: Topology) -> None:
@@ -264,43 +264,44 @@ class SeriesWriter:
             if known is None or now.nodes != known.nodes:
                 self._end = None  # an idle keyspace needs the new proof too
 
-    def store_changes(self, cut: Cut) -> None:
-        """Store the changes up to a cut, but no mark: there is no backup to build on yet (F12)."""
-        self.check_identity(cut.topology)
-        self._catch_up(cut.versions(self.keyspace))
+    def store_changes(self, snapshot: ConsistentSnapshot) -> None:
+        """Store the changes up to a snapshot, but no mark: there is no backup to build on yet (F12)."""
+        self.check_identity(snapshot.topology)
+        self._catch_up(snapshot.versions(self.keyspace))
         if self.watch().cursor != self._stored_cursor:
             self._store(None)
 
-    def store_moment(self, cut: Cut, backup: str) -> SeriesEnd:
-        """Store the changes up to a cut. The caller records the result. `backup`: as in a mark."""
-        self.check_identity(cut.topology)
-        documents = cut.documents_with_caches
+    def store_moment(self, snapshot: ConsistentSnapshot, backup: str) -> SeriesEnd:
+        """Store the changes up to a snapshot. The caller records the result. `backup`: as in a mark."""
+        self.check_identity(snapshot.topology)
+        documents = snapshot.documents_with_caches
         are_stored = self._documents == (backup, documents)
         mark = Mark(
             backup=backup,
             first=self.last.number + 1,
-            term=cut.term,
-            role=self._context.role_in(cut),
-            keyspaces={self.keyspace: cut.versions(self.keyspace)},
-            existing=cut.existing,
-            losses=losses_of(cut.topology, self.keyspace),
-            definition=cut.topology.keyspace_documents[self.keyspace],
+            term=snapshot.term,
+            role=self._context.role_in(snapshot),
+            keyspaces={self.keyspace: snapshot.versions(self.keyspace)},
+            existing=snapshot.existing,
+            losses=losses_of(snapshot.topology, self.keyspace),
+            definition=snapshot.topology.keyspace_documents[self.keyspace],
             documents=None if are_stored else documents,
             documents_in=self._documents_in if are_stored else "",
-            revision=cut.topology.revision,
-            source_ms=_source_ms(cut),
+            revision=snapshot.topology.revision,
+            source_ms=_source_ms(snapshot),
         )
         self._catch_up(mark.keyspaces[self.keyspace])
-        mark, closed = self._with_drops(mark, cut.topology)
+        mark, closed = self._with_drops(mark, snapshot.topology)
         before = self._mark
         if before is not None and before.keyspaces == mark.keyspaces:
-            has_clock_fallen = cut.taken_ms < max(self._quiet_ms, self.last.taken_ms)  # an end could not show this cut
-            self._quiet_ms = cut.taken_ms
+            # If so, an end could not show this snapshot.
+            has_clock_fallen = snapshot.taken_ms < max(self._quiet_ms, self.last.taken_ms)
+            self._quiet_ms = snapshot.taken_ms
             has_moved = self.watch().cursor != self._stored_cursor  # as by an expiry; the old one would expire in time
             as_before = replace(mark, first=before.first, revision=before.revision, source_ms=before.source_ms)
             if self._end is not None and not has_moved and not has_clock_fallen and before == as_before:
-                return replace(self._end, quiet_ms=cut.taken_ms, source_ms=mark.source_ms)
-        self._store(mark, cut.taken_ms, closed)
+                return replace(self._end, quiet_ms=snapshot.taken_ms, source_ms=mark.source_ms)
+        self._store(mark, snapshot.taken_ms, closed)
         self._documents = backup, documents
         self._documents_in = mark.documents_in or self.last.name
         self._mark = replace(mark, drops=[], documents=None, documents_in=self._documents_in)  # as an idle one would be
@@ -310,12 +311,12 @@ class SeriesWriter:
             backup,
             source_ms=mark.source_ms,
             cluster_id=self.cluster_id,
-            role_changes=cut.topology.role.changes,
+            role_changes=snapshot.topology.role.changes,
         )
         return self._end
 
     def _with_drops(self, mark: Mark, topology: Topology) -> tuple[Mark, set[ShardDrop]]:
-        """Add the drops before its cut to a mark. Also return the parts of the ended ones. Raises SeriesEnded."""
+        """Add the drops before its snapshot to a mark. Also return the parts of the ended ones. Raises SeriesEnded."""
         marked = mark.keyspaces[self.keyspace]
         running = {dropped_keys(job) for job in unfinished_drops(topology) if job.args["drop"] == self.keyspace}
         drops, dropping, closed = [], [], set[ShardDrop]()
@@ -406,7 +407,7 @@ class SeriesWriter:
 def _has_passed(page: wire.WatchPage, marked: Versions) -> bool:
     """Return whether a page has a write from after a mark, so that nothing from before it can follow (F13).
 
-    Positions, expiries and drops prove nothing: their versions may be above those of a later cut.
+    Positions, expiries and drops prove nothing: their versions may be above those of a later snapshot.
     """
     writes = (version for version, _, kind, _, _ in reversed(page.changes) if kind in (wire.PUT, wire.DELETE))
     return next(writes, 0) > max(marked.last[marked.within((page.part.low, page.part.high))])

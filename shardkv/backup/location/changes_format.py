@@ -12,9 +12,9 @@ the id of the backup, and there is no <quiet>. Since format 3, a series starts b
 never be used. Any backup with a higher number will do too. A series that `has_all_rows` needs none of them: until
 there is one, its marks name an earlier backup, in which its keyspace counts as empty.
 
-A *mark* is a moment that can be restored: the last version of each shard under one cut. <from> is its time, and it
-stands for the times up to the next mark if that comes by <until>. A cut that finds the keyspace unchanged stores no
-object. It only moves that deadline: the time of the last such cut is in the record of the ends, and later it is the
+A *mark* is a moment that can be restored: the last version of each shard under one barrier. <from> is its time, and it
+stands for the times up to the next mark if that comes by <until>. A barrier that finds the keyspace unchanged stores no
+object. It only moves that deadline: the time of the last such barrier is in the record of the ends, and later it is the
 <quiet> of the next mark. All times are in milliseconds since 1970.
 
     object  = "shardkv-changes " format " " sha256 "\\n" header "\\n" frames
@@ -264,9 +264,9 @@ class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class Mark(msgspec.Struct, frozen=True):
     backup: Annotated[str, msgspec.Meta(pattern=rf"\A{ID}\Z")]
-    """The newest backup of its keyspaces that was complete before the cut."""
+    """The newest backup of its keyspaces that was complete before the barrier."""
     first: int
-    """The number of the first object that was written after the cut. Earlier ones have no change beyond this mark."""
+    """The number of the first object written after the barrier. Earlier ones have no change beyond this mark."""
     term: int
     """The highest store term of the nodes, as in a manifest."""
     keyspaces: dict[str, Versions]
@@ -285,7 +285,7 @@ class Mark(msgspec.Struct, frozen=True):
     documents_in: str = ""
     """If `documents` are unchanged: the object that has them. `prune` keeps it, since its `backup` is the same."""
     role: MarkedRole | None = None
-    """The cluster's role before the cut. None: before format 3."""
+    """The cluster's role before the barrier. None: before format 3."""
     revision: int = 0
     """The revision of the metadata. It orders the marks of different series, which clocks cannot. 0: up to 0.8.0."""
     source_ms: int | None = None

@@ -47,9 +47,9 @@ class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     quiet_ms: int = 0
     """The keyspace was still unchanged at this time."""
     source_ms: int | None = None
-    """The `source_ms` of a mark, for the last cut. 0.8.0 stores neither this nor the next fields."""
+    """The `source_ms` of a mark, for the last barrier. 0.8.0 stores neither this nor the next fields."""
     age_ms: int | None = 0
-    """How old the data of that cut was when this record was written, by a monotonic clock. None: unknown."""
+    """How old the data of that barrier was when this record was written, by a monotonic clock. None: unknown."""
     cluster_id: str = ""
     role_changes: int = 0
     """`cluster_id` and `role_changes` repeat the object, so a reader of only the role can tell when to fetch it."""

@@ -25,5 +25,5 @@
 Invariants: no keyspace is replaced before all are uploaded and replicated. Each step follows from the topology, so a
 second run continues an interrupted one.
 
-The tests are in tests/shardkv/backup/, and the removals in cuts.py and losses.py of tests/simulation/removals/.
+The tests are in tests/shardkv/backup/, and the removals in barriers.py and losses.py of tests/simulation/removals/.
 """

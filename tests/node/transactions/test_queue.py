@@ -21,7 +21,7 @@ def covered(claim):
 
 def excludes(one, other):
     purposes = {one.purpose, other.purpose}
-    if purposes in ({Purpose.WRITE}, {Purpose.CUT, Purpose.RESERVATION}):
+    if purposes in ({Purpose.WRITE}, {Purpose.BARRIER, Purpose.RESERVATION}):
         return False
     if one.owner and one.owner == other.owner and Purpose.RESERVATION in purposes:
         return False
@@ -31,7 +31,7 @@ def excludes(one, other):
 def random_claim(rng):
     purpose, (start, stop) = rng.choice([*Purpose]), sorted(rng.sample(KEYS, 2))
     ranges = [(start, rng.choice([stop, None]))]
-    if purpose is Purpose.CUT:
+    if purpose is Purpose.BARRIER:
         return Claim(purpose, 1, ranges=ranges)
     shared, exclusive = ({*rng.sample(KEYS, rng.randrange(3))} for _ in range(2))
     if purpose is Purpose.WRITE:
@@ -47,7 +47,7 @@ def test_granted_claims_never_clash_and_every_waiting_one_gets_its_turn(seed):
         granted = [claim for claim in queue if claim.is_granted]
         if rng.random() < 0.55:
             claim, earlier = random_claim(rng), [*queue.waiting]
-            may_pass = claim.purpose is Purpose.CUT or queue.reservations_of(claim.owner)
+            may_pass = claim.purpose is Purpose.BARRIER or queue.reservations_of(claim.owner)
             decision = queue.add(claim)
             waited += decision is None
             assert decision is not False or not claim.waits
@@ -95,14 +95,14 @@ def test_no_claim_waits_without_a_reason(seed):
         queue.advance()
         rivals = [claim for claim in queue if claim.is_granted]
         for claim in queue.waiting:
-            cuts = [other for other in rivals if other.purpose is Purpose.CUT]  # these also stop reservations
-            assert any(excludes(claim, other) for other in rivals) or any(map(claim.clash, cuts))
+            barriers = [other for other in rivals if other.purpose is Purpose.BARRIER]  # these also stop reservations
+            assert any(excludes(claim, other) for other in rivals) or any(map(claim.clash, barriers))
             rivals.append(claim)
 
 
 def blocks(other, claim):
     """Return whether `other`, which is granted or ahead, is in the way of `claim`."""
-    if claim.purpose is Purpose.CUT and (other.purpose is Purpose.RESERVATION or not other.is_granted):
+    if claim.purpose is Purpose.BARRIER and (other.purpose is Purpose.RESERVATION or not other.is_granted):
         return False
     is_ignored = (other.is_in_doubt and not other.is_granted) or claim.purpose is other.purpose is Purpose.WRITE
     return not is_ignored and bool(claim.clash(other))
@@ -181,7 +181,7 @@ CROWDS = {
 def lines_per_claim(make, count):
     """Return the lines of Python that it takes to queue, grant and end one claim of a crowd."""
     queue, claims, lines = ClaimQueue(), [*map(make, range(count))], 0
-    granted = [Claim(Purpose.CUT, 1, ranges=[(b"", None)])]
+    granted = [Claim(Purpose.BARRIER, 1, ranges=[(b"", None)])]
     queue.add(granted[0])
 
     def trace(*_):

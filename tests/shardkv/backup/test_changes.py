@@ -294,7 +294,7 @@ def test_an_idle_keyspace_does_not_hide_the_changes_of_a_busy_one_from_restore_a
     assert moments(location) == since_the_backup
 
 
-def test_a_moment_is_not_listed_without_the_objects_since_its_cut(location):
+def test_a_moment_is_not_listed_without_the_objects_since_its_barrier(location):
     add_idle_marks(location, {5: 4, 6: 6})
     assert [moment[0] for moment in moments(location)] == [2, 3, 6]
 

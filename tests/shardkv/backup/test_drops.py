@@ -28,7 +28,7 @@ def test_each_token_has_the_last_drop_that_reached_it():
         assert (drop.is_complete, drop.first) == (all(expected), 1)
 
 
-def test_the_shards_of_a_cut_tell_whether_a_drop_came_before_it():
+def test_the_shards_of_a_barrier_tell_whether_a_drop_came_before_it():
     part = ShardDrop(b"a", None, 0, None, parent=3, child=5, version=9, first=1)
     assert not drops_up_to(Versions("hash", [0], [8], [3]), [part])
     assert drops_up_to(Versions("hash", [0], [8], [5]), [part]) == {(b"a", None): [part]}

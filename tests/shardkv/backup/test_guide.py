@@ -101,7 +101,7 @@ class Losses:
         self._wait_stored()
 
     def _wait_stored(self):
-        later_ms = 1000 * time.time() + 100  # a cut may start before this call, and be timed after it
+        later_ms = 1000 * time.time() + 100  # a barrier may start before this call, and be timed after it
 
         def is_stored():  # each keyspace gets its moment separately
             return any(each.to_ms > later_ms and "default" in each.keyspaces for each in list_periods("backups"))

@@ -72,7 +72,7 @@ def test_a_backup_is_one_moment_although_pins_are_late(world, tmp_path, monkeypa
 
 
 @pytest.mark.long
-def test_a_hold_ends_without_the_command_and_its_cut_is_not_used(world, tmp_path, monkeypatch):
+def test_a_hold_ends_without_the_command_and_its_barrier_is_not_used(world, tmp_path, monkeypatch):
     def stall_once(link, op, *args, send=NodeLink.send, **options):
         if op == Op.BACKUP_RESUME and not stalled:
             stalled.append(len(written) + 20)

@@ -10,8 +10,8 @@ import pytest
 from shardkv import Admin, AsyncClient, Client, InvalidArgument, Overloaded, SnapshotLost
 from shardkv.cli.main import main
 from shardkv.limits import MIB
-from shardkv.wire.cut_hold import HOLD_S
-from shardkv_node.snapshots.cuts import HoldBudget
+from shardkv.wire.barrier_timeouts import HOLD_S
+from shardkv_node.snapshots.write_barrier import HoldBudget
 from tests.worlds.cluster import SMALL_ENGINE, cluster_world
 from tests.worlds.transfers import ACCOUNTS, transfers
 from tests.worlds.waiting import until

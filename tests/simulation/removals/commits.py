@@ -13,7 +13,7 @@ from shardkv_node.replication.core.primary import Primary
 from shardkv_node.shard_changes.change_task import SplitMergeTask
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.replica_changes import ReplicaSplitMerge
-from shardkv_node.snapshots.cuts import HeldCut
+from shardkv_node.snapshots.write_barrier import WriteBarrier
 from shardkv_node.transactions import home, locking, participants
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.leased_claims import LeasedClaims
@@ -39,7 +39,7 @@ EXPIRY, BETWEEN = "rows_expire_between_prepare_and_finish", "reads_come_between_
 AGAIN, DEPOSED = "commit_is_sent_again", "deposed_primary_confirms_nothing"
 FROZEN, ENDING = "client_freezes_with_many_reservations", "reservations_end_with_their_request_or_period"
 OVERDUE, OTHERS = "reserved_row_outlives_its_ttl", "other_transactions_meet_an_overdue_row"
-EARLIER, RUN_OUT = "overdue_row_meets_an_earlier_call_and_a_cut", "reservation_ends_before_its_rows_are_read"
+EARLIER, RUN_OUT = "overdue_row_meets_an_earlier_call_and_a_barrier", "reservation_ends_before_its_rows_are_read"
 COUNTING, LONG = "functions_count_keys_that_expire", "long_function_meets_transfers"
 HOT, ENDS_EARLY = "slow_function_on_hot_keys", "calls_end_early_with_reservations"
 IN_DOUBT, LINGERS = "waiters_for_a_commit_in_doubt_let_others_pass", "finish_shares_a_sync_unless_it_is_awaited"
@@ -250,7 +250,7 @@ COMMIT_REMOVALS = {
     "T26/failures": (OTHERS, "in a commit", (Locker._check_versions, "if row is None and self", "if False and self")),
     "T26/reservations": (OTHERS, "in a reservation", _returns(ReservedRead._require_expired, None)),
     "T26/later-calls": (EARLIER, "waits for a later one", (ClaimTable.end_later_calls, "> started_at", "is None")),
-    "T26/cuts": (EARLIER, "in a snapshot", _returns(HeldCut._locks_on_overdue_rows, [])),
+    "T26/barriers": (EARLIER, "in a snapshot", _returns(WriteBarrier._locks_on_overdue_rows, [])),
     "T27/patience": ("commits_on_a_slow_disk", "fails on a slow disk", _returns(SlowPeers.patience_s, 0)),
     "T27/behind": ("hung_participant_holds_no_key_of_the_home", "for a hung one", _returns(SlowPeers.is_behind, False)),
     "T29": (

@@ -1,6 +1,6 @@
 """Ordinary bugs for the audits of effects/ to notice: (scenario, finding, edit), as in __init__.py."""
 
-from shardkv.backup import create, cut
+from shardkv.backup import consistent_snapshot, create
 from shardkv.backup.restoring import diff_restore
 from shardkv.backup.restoring.whole_keyspaces import WholeKeyspaces
 from shardkv.control.commands import sizes
@@ -26,8 +26,8 @@ _BUGS = {
         "former-cache": ("The limit after", (sizes.changed_limit, " and not limit.is_cache", "")),
     },
     "backups": {
-        "cache": ("What a backup has", (cut.saved_keyspaces, " or each.is_left_out", "")),
-        "evicting": ("What a backup has", (cut.saved_keyspaces, "each.is_left_out", "each.evicts")),
+        "cache": ("What a backup has", (consistent_snapshot.saved_keyspaces, " or each.is_left_out", "")),
+        "evicting": ("What a backup has", (consistent_snapshot.saved_keyspaces, "each.is_left_out", "each.evicts")),
         "partial": ("The last backup", (create.create, "if not manifest.omitted", "if True")),
         "other-ttl": (
             "a restore of a prefix",

@@ -44,7 +44,7 @@ LOSS_REMOVALS = {
     "F8/moment": (
         "second_loss_comes_before_the_next_moment",
         MISSING,
-        (SeriesWriter.store_moment, "losses_of(cut.topology, self.keyspace)", "[]"),
+        (SeriesWriter.store_moment, "losses_of(snapshot.topology, self.keyspace)", "[]"),
     ),
     "F8/lacking": (
         "second_loss_takes_the_keys_that_were_put_back",

@@ -1,6 +1,6 @@
 """The rules for a change of members, and for unsynced rows: (scenario, finding, edits), as in __init__.py."""
 
-from shardkv_node.backup.cut import CutPins, Pins
+from shardkv_node.backup.pins import Pins, PrimaryPins
 from shardkv_node.replication.core import rollback_detection
 from tests.node.replication.membership.scopes import FIXES
 
@@ -17,24 +17,24 @@ MEMBER_REMOVALS = {
         GONE,
         (rollback_detection.awaited_witnesses, "settings.away_ms", "0"),
     ),
-    "synced-cut": (
+    "synced-barrier": (
         "power_fails_after_a_backup",
         "the power loss took",
         (Pins._sync, "if self._needs_sync", "if False"),
     ),
-    "synced-cut/full": (
+    "synced-barrier/full": (
         "backup_of_a_node_whose_disk_takes_no_writes",
         "A full node cannot be backed up",
         (Pins._sync, "if not store.health.poisoned", "if True"),
     ),
-    "synced-cut/poisoned": (
+    "synced-barrier/poisoned": (
         "backup_of_a_node_whose_disk_takes_no_writes",
         "the power loss took",
         (Pins._sync, "elif store.log.segment.needs_sync", "elif False"),
     ),
-    "synced-cut/mark": (
+    "synced-barrier/mark": (
         "power_fails_after_the_mark_of_a_moment",
         "the power loss took",
-        (CutPins.resume, "if self._request.is_mark", "if False"),
+        (PrimaryPins.resume, "if self._request.is_mark", "if False"),
     ),
 }

@@ -1,6 +1,6 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
-from shardkv.backup import cut
+from shardkv.backup import consistent_snapshot
 from shardkv.backup.following import end_tracker, follow, promotion_watch, series_maintenance, series_writer
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
@@ -103,9 +103,9 @@ STANDBY_REMOVALS = {
     "Y4/after": (
         "step_of_a_standby_starts_during_a_snapshot",
         SUM,
-        (Snapshots._cut, "raise between_moments()", "pass"),
+        (Snapshots._pin_under_barrier, "raise between_moments()", "pass"),
     ),
-    "Y4/backup": (_READ, SUM, (cut._whole_moment, ", keyspaces):", ", []):")),
+    "Y4/backup": (_READ, SUM, (consistent_snapshot._whole_moment, ", keyspaces):", ", []):")),
     "Y4/transactions": (_READ, SUM, (RoleDocument.check_transactions, "raise error", "pass")),
     "Y5": (_SWITCH, "has fallen", (NodeProcess._follow_role, "role.term_min", "0")),
     "Y5/expiry": (_RETURN, "lost its expiry", (SoleWriter.write, "any(expiries)", "False")),
@@ -256,8 +256,12 @@ STANDBY_REMOVALS = {
         (Applier.advance, "[*positions.followed, *ends]", "ends"),
         (Applier.advance, "for name in positions.followed)", "for name in ends)"),
     ),
-    "Y12/chain": (_CHAIN_AGE, LOW, (follow.BackupFollower._store_moment, "cut.data_at", "cut.started")),
-    "Y12/incomplete": (_CHAIN_AGE, "given up", (series_writer._source_ms, "cut.summary.taken_ms", "cut.taken_ms")),
+    "Y12/chain": (_CHAIN_AGE, LOW, (follow.BackupFollower._store_moment, "snapshot.data_at", "snapshot.started")),
+    "Y12/incomplete": (
+        _CHAIN_AGE,
+        "given up",
+        (series_writer._source_ms, "snapshot.summary.taken_ms", "snapshot.taken_ms"),
+    ),
     "Y12/order": (
         "keyspace_is_dropped_while_the_clock_of_follow_is_ahead",
         DIFFERS,

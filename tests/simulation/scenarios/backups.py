@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from shardkv import Client, errors
 from shardkv.backup.background import BackgroundCall
-from shardkv.backup.create import CUTS_WITHOUT_PROGRESS_MAX
+from shardkv.backup.create import SNAPSHOTS_WITHOUT_PROGRESS_MAX
 from shardkv.backup.following import retention_holds
 from shardkv.backup.restoring.diff_restore import wait_usable
 from shardkv_node.runtime.pacing import Pacing
@@ -56,7 +56,7 @@ def _outlasts_restarts(replicas):
     expected, reads, restarts = dict(db.scan()), count(1), []
 
     def restart(node):
-        if next(reads) % 3 == 0 and len(restarts) <= CUTS_WITHOUT_PROGRESS_MAX + 1:
+        if next(reads) % 3 == 0 and len(restarts) <= SNAPSHOTS_WITHOUT_PROGRESS_MAX + 1:
             restarts.append(node)
             story.faults.strike("kill", node, 0.2)
 
@@ -66,7 +66,7 @@ def _outlasts_restarts(replicas):
     except errors.ShardKVError as error:
         scheduler.found(f"A backup that makes progress has failed after {len(restarts)} restarts: {error}")
         return story
-    assert len(restarts) > CUTS_WITHOUT_PROGRESS_MAX
+    assert len(restarts) > SNAPSHOTS_WITHOUT_PROGRESS_MAX
     expect(_restored(story, backup) == expected, "The backup lacks a write.")
     return story
 
@@ -91,7 +91,9 @@ def backup_without_progress_ends():
 
     story.faults.ambush(["backup.table"], restart, once=False)
     error = attempt(story.admin.create_backup, LOCATION)
-    expect(error and len(restarts) <= 2 * CUTS_WITHOUT_PROGRESS_MAX, f"It has ended with {error} after {restarts}.")
+    expect(
+        error and len(restarts) <= 2 * SNAPSHOTS_WITHOUT_PROGRESS_MAX, f"It has ended with {error} after {restarts}."
+    )
     return story
 
 
@@ -123,25 +125,25 @@ def new_primary_has_in_memory_what_the_location_has_in_tables():
 
 
 def follower_is_backed_up_under_writes():
-    """A follower learns that a batch is committed only with the next message, which the cut holds back."""
+    """A follower learns that a batch is committed only with the next message, which the barrier holds back."""
     story, db = _filled()
     story.admin.create_backup(LOCATION)
     shard = story.cluster.topology.keyspaces["bulk"].shard_for(b"counter")
     successor = next(node for node in shard.isr if node != shard.node)
     story.admin.wait_job(story.admin.move_shard(shard.id, successor).id)
-    acknowledged, at_cut = [0], []
+    acknowledged, at_barrier = [0], []
 
     def write():
-        while not at_cut:
+        while not at_barrier:
             acknowledged.append(db.incr(b"counter"))
 
-    story.faults.ambush(["backup.resumed"], lambda node: at_cut.append(acknowledged[-1]))
+    story.faults.ambush(["backup.resumed"], lambda node: at_barrier.append(acknowledged[-1]))
     writing = BackgroundCall(write)
     run(5, lambda: acknowledged[-1])
     backup = story.admin.create_backup(LOCATION)
     writing.result()
-    assert at_cut[0] and backup.copied_bytes < ROWS * VALUE_BYTES / 10
-    expect(int(_restored(story, backup).get(b"counter", 0)) >= at_cut[0], "The backup lacks a write.")
+    assert at_barrier[0] and backup.copied_bytes < ROWS * VALUE_BYTES / 10
+    expect(int(_restored(story, backup).get(b"counter", 0)) >= at_barrier[0], "The backup lacks a write.")
     return story
 
 

@@ -35,7 +35,7 @@ class _Follow:
         return self._is_stopped
 
     def moment(self, problem="It stores no moment.", within_s=8):
-        """Return the time of a moment whose cut has started after this call."""
+        """Return the time of a moment whose barrier has started after this call."""
         after_ms = 1000 * time.time() + 100
         expect(run(within_s, lambda: any(each.stored_ms > after_ms for each in self.reports[-3:])), problem)
         return max(each.stored_ms for each in self.reports)

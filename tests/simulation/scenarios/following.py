@@ -165,15 +165,15 @@ def keyspace_is_unavailable_and_another_is_created():
     return s.end()
 
 
-def cuts_of_follow_time_out():
+def barriers_of_follow_time_out():
     """One node pins too late, again and again. The other one holds its writes each time."""
     s = Stage()
     reports, wait = _follow_in_a_thread(s, 20)
-    slow, cuts = s.node_of(s.b), []
+    slow, barriers = s.node_of(s.b), []
 
     def delay(step):
         if step == "backup.pinned" and scheduler.current().name == slow:
-            cuts.append(scheduler.peek())
+            barriers.append(scheduler.peek())
             scheduler.block(0.7)  # the hold grows to 0.6 s
 
     seams.on_failpoint.append(delay)
@@ -181,12 +181,14 @@ def cuts_of_follow_time_out():
     while (started := scheduler.peek()) < end:
         s.db.put(s.a, b"1")
         took_s = scheduler.peek() - started
-        if took_s > 0.2 and cuts and started < cuts[-1] + 0.7:  # between two cuts, a put may meet a slow disk
+        if (
+            took_s > 0.2 and barriers and started < barriers[-1] + 0.7
+        ):  # between two barriers, a put may meet a slow disk
             held_s += took_s
         run(0.05)
     seams.on_failpoint.remove(delay)
     wait()
-    expect(1 < held_s < 2.5, f"Cuts have held up writes for {held_s:.1f} of 18 s.")
+    expect(1 < held_s < 2.5, f"Barriers have held up writes for {held_s:.1f} of 18 s.")
     expect(any("the next one waits" in each.problem for each in reports), "It does not say that it backs off.")
     return s.end()
 

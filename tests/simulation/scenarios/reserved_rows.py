@@ -99,7 +99,7 @@ def other_transactions_meet_an_overdue_row():
     return s.end()
 
 
-def overdue_row_meets_an_earlier_call_and_a_cut():
+def overdue_row_meets_an_earlier_call_and_a_barrier():
     s = Stage()
     holder, reads = _overdue_under_a_reservation(s, s.b)
     earlier, started = _Reservation(s, [s.b], age_ms=3000), peek()

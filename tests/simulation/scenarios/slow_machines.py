@@ -54,21 +54,21 @@ def mset_on_slow_single_copies():
     return _mset(1, 7.0)
 
 
-def _cuts_beside_slow_commits(what, take_cut):
-    """A cut waits for the commits that hold locks, and each of them takes several syncs."""
+def _barriers_beside_slow_commits(what, take_snapshot):
+    """A barrier waits for the commits that hold locks, and each of them takes several syncs."""
     s = Stage()
     stop = keep_adding(s, 3, lambda number: [(s.a, s.b, s.c)[number], (s.b, s.c, s.a)[number] + b"1"])
     with _slow_disks(s, 0.8, what):
         run(5)
         for _ in range(2):
-            take_cut()
+            take_snapshot()
     stop()
     s.expect_no_locks(10)
     return s.end()
 
 
 def backup_beside_slow_commits():
-    return _cuts_beside_slow_commits("A backup", lambda: Admin(ROUTERS, timeout=TIMEOUT_S).create_backup(LOCATION))
+    return _barriers_beside_slow_commits("A backup", lambda: Admin(ROUTERS, timeout=TIMEOUT_S).create_backup(LOCATION))
 
 
 def snapshot_beside_slow_commits():
@@ -76,7 +76,7 @@ def snapshot_beside_slow_commits():
         with Client("router-1:1", timeout=TIMEOUT_S) as db, db.snapshot():
             pass
 
-    return _cuts_beside_slow_commits("A snapshot", take)
+    return _barriers_beside_slow_commits("A snapshot", take)
 
 
 def backup_of_a_node_that_pins_late():
@@ -96,13 +96,13 @@ def backup_of_a_node_that_pins_late():
     return s.end()
 
 
-def cut_does_not_wait_longer_for_a_commit_in_doubt():
+def barrier_does_not_wait_longer_for_a_commit_in_doubt():
     s = Stage()
     s.stop_at("home.prepared", lambda node: s.faults.kill(node, 9), {s.a: put(b""), s.b: put(b"")}, deadline_ms=500)
     run(2)
     node = Sender(s.node_of(s.b), "router")
     pinned = node.call(Op.BACKUP_PIN, BackupPin([s.route_of(s.b)], is_mark=True, hold_ms=5000))
-    expect(run(1, lambda: pinned.is_done), "A cut holds writes for a commit in doubt.")
+    expect(run(1, lambda: pinned.is_done), "A barrier holds writes for a commit in doubt.")
     expect("in doubt" in str(pinned.result), f"The error does not name the cause: {pinned.result!r}")
     s.expect_no_locks(15)
     return s.end()

@@ -1,4 +1,4 @@
-"""A cut meets what T17 and T18 protect it from, and a snapshot meets what ends it."""
+"""A barrier meets what T17 and T18 protect it from, and a snapshot meets what ends it."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from shardkv import Client
 from shardkv.errors import DiskFull, ShardKVError, SnapshotLost
 from shardkv.wire.frames import Read
 from shardkv.wire.messages import Op, raw
-from shardkv.wire.snapshot import CutPlan, CutShard, EndCut, InSnapshot, OpenSnapshot, SnapshotName
+from shardkv.wire.snapshot import BarrierPlan, BarrierShard, EndBarrier, InSnapshot, OpenSnapshot, SnapshotName
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from shardkv_node.transactions.offline import unfinished_transactions
 from tests.simulation.stage import Sender, Stage, put
@@ -66,7 +66,7 @@ def backup_comes_between_commit_and_finish():
 
 
 def _writes_while_a_pin_is_late(s, late_s, before=lambda writer: None):
-    """`a` is written and then `b`, while the cut has reached only the node of `a`."""
+    """`a` is written and then `b`, while the barrier has reached only the node of `a`."""
     writer = Sender("router-2")
     first = before(writer)
     s.faults.cut_links([("router-1", s.node_of(s.b))], late_s)
@@ -86,7 +86,7 @@ def pin_is_later_than_the_others_wait():
     return _writes_while_a_pin_is_late(Stage(), 0.85)
 
 
-def cut_meets_a_group_in_flight():
+def barrier_meets_a_group_in_flight():
     s = Stage(3)
 
     def start_slow_write(writer):
@@ -98,35 +98,35 @@ def cut_meets_a_group_in_flight():
     return _writes_while_a_pin_is_late(s, 0.45, start_slow_write)
 
 
-def cut_meets_a_reservation():
+def barrier_meets_a_reservation():
     s = Stage()
     assert s.db.call(Op.CLAIM, ClaimRequest(ClaimKind.RESERVATION, bytes(24), [], [], [s.a], [], 2000)).succeeds
-    expect(_open(s.db, deadline_ms=1000).succeeds, "A cut waits for a reservation.")
+    expect(_open(s.db, deadline_ms=1000).succeeds, "A barrier waits for a reservation.")
     return s.end()
 
 
-def deposed_primary_takes_a_cut():
+def deposed_primary_takes_a_barrier():
     s = Stage(3)
     old = s.shard_of(s.b)
     peer, name = Sender(old.node, "router"), SnapshotName(b"", None, bytes(16))
     others = [each for each in s.cluster.machines if each != old.node]
     s.faults.cut_links([(old.node, other)[::way] for other in others for way in (1, -1)], FOREVER_S)
-    loop, shards = s.cluster.machines[old.node].loop, [CutShard(old.id, old.epoch, old.node, old.start, old.stop)]
+    loop, shards = s.cluster.machines[old.node].loop, [BarrierShard(old.id, old.epoch, old.node, old.start, old.stop)]
     loop.pause()
     s.story.wait(lambda: s.node_of(s.b) != old.node)
     run(0.5)
     s.db.put(s.b, b"new")
-    peer.call(Op.CUT, CutPlan(name, "default", "hash", 1000, shards))
+    peer.call(Op.CUT, BarrierPlan(name, "default", "hash", 1000, shards))
     run(0.3)
     loop.held.sort(key=lambda handle: getattr(handle.call, "__name__", "") != "deliver")  # before its timers
     loop.resume()
     run(0.01)
-    expect(not peer.call(Op.END_CUT, EndCut(name.id)).succeeds, "A deposed primary confirms a cut.")
+    expect(not peer.call(Op.END_CUT, EndBarrier(name.id)).succeeds, "A deposed primary confirms a barrier.")
     s.faults.heal()
     return s.end()
 
 
-def router_dies_during_a_cut():
+def router_dies_during_a_barrier():
     s = Stage()
     writer = Sender("router-2")
     s.faults.cut_links([("router-1", s.node_of(s.b))], 1)

@@ -124,13 +124,13 @@ def stopped_source_is_told_to_follow_its_own_standby():
 
 
 def clock_of_follow_was_a_day_ahead():
-    def early_cut(*arguments, real=follow.take_cut, **options):
-        cut = real(*arguments, **options)
-        return dataclasses.replace(cut, taken_ms=cut.taken_ms + 86_400_000)
+    def early_snapshot(*arguments, real=follow.take_snapshot, **options):
+        snapshot = real(*arguments, **options)
+        return dataclasses.replace(snapshot, taken_ms=snapshot.taken_ms + 86_400_000)
 
     s = Sites()
     s.east.admin.add_user("leaves")
-    with patch.object(follow, "take_cut", early_cut):
+    with patch.object(follow, "take_snapshot", early_snapshot):
         scheduler.run(2)
     s.east.admin.remove_user("leaves")
     new_keyspace(s.east, "new").put("key", "x")

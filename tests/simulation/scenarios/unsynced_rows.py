@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from shardkv import Client, OutcomeUnknown, TryAgain
-from shardkv.backup.cut import take_cut
+from shardkv.backup.consistent_snapshot import take_snapshot
 from tests.simulation.sites import Sites, check_sum
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.following import FOLLOWED
@@ -38,7 +38,7 @@ def power_fails_after_the_mark_of_a_moment():
     story = _begin()
     with Client(ROUTERS, timeout=10) as db:
         db.put("unsynced", "value")
-        take_cut(story.admin._for_backup(0, None), ["default"], is_mark=True).close()
+        take_snapshot(story.admin._for_backup(0, None), ["default"], is_mark=True).close()
         _cut_power(story.cluster)
         expect(db.pop("unsynced"), "The mark includes a row that the power loss took.")
     return story

@@ -176,7 +176,7 @@ class Faults:
 
     def cut_links(self, pairs, seconds):
         note(f"CUT {pairs}")
-        network.cut(pairs)
+        network.barrier(pairs)
         self._later(seconds, network.mend, pairs)
 
     @fault

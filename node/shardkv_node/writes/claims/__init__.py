@@ -1,4 +1,4 @@
-"""Claims on the keys of served shards: locks, cuts, reservations, and the plain requests that wait for them.
+"""Claims on the keys of served shards: locks, barriers, reservations, and the plain requests that wait for them.
 
     queue   the claims on one shard, and the order in which they are granted; no I/O
     index   finds claims by key, with the help of `ranges`

@@ -125,9 +125,11 @@ class ClaimTable:
         timer = self._loop.call_later(min(timeout_s, WAIT_S), on_timer)
         return lambda: timer.cancel()
 
-    def cut(self, period: ServingPeriod, start: bytes, stop: bytes | None, decided: Callable[[bool], None]) -> Claim:
+    def barrier(
+        self, period: ServingPeriod, start: bytes, stop: bytes | None, decided: Callable[[bool], None]
+    ) -> Claim:
         """Claim a range for a snapshot (T17), as `add` does. Only the end of the period refuses it."""
-        claim = Claim(Purpose.CUT, period.tablet, ranges=[(start, stop)], decided=decided)
+        claim = Claim(Purpose.BARRIER, period.tablet, ranges=[(start, stop)], decided=decided)
         self.add(period, claim)
         return claim
 

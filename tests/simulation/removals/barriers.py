@@ -1,7 +1,7 @@
-"""The rules of cuts (T17, T18), slow machines and `backup follow` (F1 to F7, F10, F12 to F16), as in __init__.py."""
+"""Removals for write barriers (T17, T18), slow machines and `backup follow` (F1 to F7, F10, F12 to F16)."""
 
+from shardkv.backup.consistent_snapshot import BarrierBudget
 from shardkv.backup.create import _BackupRun
-from shardkv.backup.cut import CutBudget
 from shardkv.backup.followers import Followers
 from shardkv.backup.following.follow import BackupFollower
 from shardkv.backup.following.series_maintenance import back_up_series, start_series
@@ -13,10 +13,10 @@ from shardkv.backup.restoring.replay import ChangesReplay
 from shardkv.backup.restoring.scratch import Scratch
 from shardkv.backup.restoring.upload import dump_of
 from shardkv.client.core import watch_groups
-from shardkv.wire.cut_hold import CutHold
+from shardkv.wire.barrier_timeouts import BarrierTimeout
 from shardkv_node.backup.replica_pins import BackupReplicas
-from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_node.snapshots.service import SnapshotService
+from shardkv_node.snapshots.write_barrier import HoldBudget, WriteBarrier
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.writes.claims.queue import ClaimQueue
 from shardkv_router.retry import Wait
@@ -27,39 +27,47 @@ _RIVALS = "chain(locks, writes)"
 _RELEASE = "[self._context.committer.claims.release(claim) for claim in self._claims]"
 _ONE_BY_ONE = """async def alone(owned):
             await self._calls.call_once(owned, Op.CUT, raw(plan), answer_by)
-            await self._calls.call_once(owned, Op.END_CUT, raw(EndCut(name.id)), answer_by)
+            await self._calls.call_once(owned, Op.END_CUT, raw(EndBarrier(name.id)), answer_by)
         await gather_all([*map(alone, by_node.values())])
         return plan"""
 
-CUT_REMOVALS = {
+BARRIER_REMOVALS = {
     "T17/locks": ("snapshot_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
     "T17/backup": ("backup_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
-    "T17/group": ("cut_meets_a_group_in_flight", TWO, (ClaimQueue._rivals, _RIVALS, "locks")),
-    "T17/writes": ("pin_is_late", TWO, (HeldCut.take, "*self._range", 'b"", b""')),
-    "T17/reservations": ("cut_meets_a_reservation", "for a reservation", (ClaimQueue._rivals, _RIVALS, "self.holders")),
+    "T17/group": ("barrier_meets_a_group_in_flight", TWO, (ClaimQueue._rivals, _RIVALS, "locks")),
+    "T17/writes": ("pin_is_late", TWO, (WriteBarrier.take, "*self._range", 'b"", b""')),
+    "T17/reservations": (
+        "barrier_meets_a_reservation",
+        "for a reservation",
+        (ClaimQueue._rivals, _RIVALS, "self.holders"),
+    ),
     "T17/share": (
         "snapshots_without_end_leave_writers_most_of_the_time",
         "have held up",
         (HoldBudget.wait_s, "-self._left_s", "0"),
     ),
-    "T17/slow": ("snapshot_beside_slow_commits", "fails on slow disks", (CutHold.note, "GROWTH *", "0 *")),
+    "T17/slow": ("snapshot_beside_slow_commits", "fails on slow disks", (BarrierTimeout.note, "GROWTH *", "0 *")),
     "T17/frozen": (
         "snapshot_after_a_patient_one_met_a_frozen_node",
         "long after a failover",
         (Snapshots._next_hold_s, "hold_s <= HOLD_S", "True"),
     ),
     "T17/doubt": (
-        "cut_does_not_wait_longer_for_a_commit_in_doubt",
+        "barrier_does_not_wait_longer_for_a_commit_in_doubt",
         "holds writes",
-        (HeldCut._extend, "claim.is_in_doubt", "False"),
+        (WriteBarrier._extend, "claim.is_in_doubt", "False"),
     ),
     "T27/parked": ("mset_on_slow_replicas", "MSET fails", (Wait.restart, "< inf", "< 0")),
-    "T18/all": ("pin_is_late", TWO, (Snapshots._cut, "answers = await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE)),
-    "T18/held": ("pin_is_later_than_the_others_wait", TWO, (HeldCut._time_out, "self.abandon(", f"{_RELEASE}, (")),
+    "T18/all": (
+        "pin_is_late",
+        TWO,
+        (Snapshots._pin_under_barrier, "answers = await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE),
+    ),
+    "T18/held": ("pin_is_later_than_the_others_wait", TWO, (WriteBarrier._time_out, "self.abandon(", f"{_RELEASE}, (")),
     "T18/confirmed": (
-        "deposed_primary_takes_a_cut",
-        "confirms a cut",
-        (HeldCut.release, "committer.replicated.", "set()."),
+        "deposed_primary_takes_a_barrier",
+        "confirms a barrier",
+        (WriteBarrier.release, "committer.replicated.", "set()."),
     ),
     "T18/spare-position": (
         "spares_have_the_rows_and_the_clock_of_their_primaries",
@@ -72,14 +80,14 @@ CUT_REMOVALS = {
         "A spare differs",
         (SnapshotService._on_pin_spare, ", primary.time_ms", ""),
     ),
-    "T19/cut": ("router_dies_during_a_cut", "blocks writes", (HeldCut.take, "(HOLD_S,", "(60,")),
+    "T19/barrier": ("router_dies_during_a_barrier", "blocks writes", (WriteBarrier.take, "(HOLD_S,", "(60,")),
 }
 
 LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
 SUFFERED = "has suffered"
 IDLE, LOST_CACHE = "idle_times_are_restored", "keyspace_is_unavailable_and_another_is_created"
 DROPS, WRONG_DROP, WAITS = "moments_lie_between_drops", "wrong about a drop", "waits for the data of others"
-_NO_CHANGES = BackupFollower._store_moment, "writer.store_changes(cut)", "pass"
+_NO_CHANGES = BackupFollower._store_moment, "writer.store_changes(snapshot)", "pass"
 
 FOLLOW_REMOVALS = {
     "F1/order": (
@@ -95,7 +103,7 @@ FOLLOW_REMOVALS = {
         (SeriesWriter.can_continue, "header.identities == {self.keyspace: self.identity} and ", ""),
         (SeriesWriter.resume, "header.cursors[self.keyspace]", "self._cursor"),
     ),
-    "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
+    "F2/barrier": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
     "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
     "F3/mark": (BETWEEN, "after its mark", (ChangesReplay._add, " <= marked.at(token)", "")),
     "F3/backup": (
@@ -129,9 +137,13 @@ FOLLOW_REMOVALS = {
         "started over",
         (SeriesWriter.store_moment, " and not has_moved", ""),
     ),
-    "F6/own-cut": (LOST_CACHE, "has a gap", (BackupFollower._store_moment, "[writer.keyspace]", "None")),
+    "F6/own-barrier": (LOST_CACHE, "has a gap", (BackupFollower._store_moment, "[writer.keyspace]", "None")),
     "F6/backup": (LOST_CACHE, "what it lacks", (back_up_series, "keyspaces=keyspaces", "keyspaces=None")),
-    "F7": ("cuts_of_follow_time_out", "have held up", (CutBudget.wait_s, "self._paid_at - time.monotonic()", "0")),
+    "F7": (
+        "barriers_of_follow_time_out",
+        "have held up",
+        (BarrierBudget.wait_s, "self._paid_at - time.monotonic()", "0"),
+    ),
     "F9/ended": (
         "follow_starts_over_in_a_location_that_was_moved",
         "stay on the nodes",
@@ -156,7 +168,7 @@ FOLLOW_REMOVALS = {
     "F10/progress": (
         "backup_outlasts_restarts",
         "makes progress has failed",
-        (_BackupRun._copy_node, "self._cuts_without_progress = 0", "pass"),
+        (_BackupRun._copy_node, "self._snapshots_without_progress = 0", "pass"),
     ),
     "F12/changes": ("history_would_overflow_during_the_first_backup", "started over", _NO_CHANGES),
     "F12/rows": ("keyspace_is_created_during_a_nightly_backup", WAITS, (start_series, "if name in new:", "if False:")),

@@ -1,4 +1,4 @@
-"""Pins all shards at one moment. node/shardkv_node/snapshots/cuts.py has the other side, and the reasoning."""
+"""Pins all shards at one moment. node/shardkv_node/snapshots/write_barrier.py has the other side, and the reasoning."""
 
 import time
 from collections import defaultdict
@@ -23,7 +23,7 @@ from shardkv.topology.documents import KEYSPACES, ShardDocument, encode_document
 from shardkv.topology.role import StandbySummary
 from shardkv.topology.view import Topology
 from shardkv.wire.backup import BackupPin, BackupPinned, FollowerPin
-from shardkv.wire.cut_hold import HOLD_S, HOLD_SHARE, CutHold
+from shardkv.wire.barrier_timeouts import HOLD_S, HOLD_SHARE, BarrierTimeout
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import Op, decode_any
 
@@ -32,18 +32,18 @@ SAVED_S = 6.0
 WAIT_MAX_S = 30.0
 
 
-class CutBudget:
-    """Limits the share of the time for which cuts hold writes.
+class BarrierBudget:
+    """Limits the share of the time for which barriers hold writes.
 
-    It halves while one cut after another times out, once their hold has stopped growing.
+    It halves while one barrier after another times out, once their hold has stopped growing.
     """
 
     def __init__(self) -> None:
-        self.hold = CutHold()
+        self.hold = BarrierTimeout()
         self._paid_at = -inf
         self._share = HOLD_SHARE
         self._failed_hold_s = 0.0
-        """The hold of the last cut, if that held writes in vain."""
+        """The hold of the last barrier, if that held writes in vain."""
 
     def spend(self, hold_s: float, taken_s: float, *, is_pinned: bool) -> None:
         """Pay for an attempt. `is_pinned`: whether all nodes have pinned, even if too late."""
@@ -59,11 +59,11 @@ class CutBudget:
 
     @property
     def has_timed_out(self) -> bool:
-        """Whether the last cut held writes in vain."""
+        """Whether the last barrier held writes in vain."""
         return self._failed_hold_s > 0
 
     def wait_s(self) -> float:
-        """Return how long the next cut has to wait."""
+        """Return how long the next barrier has to wait."""
         return max(0.0, self._paid_at - time.monotonic())
 
 
@@ -76,7 +76,9 @@ class PinnedNode:
 
 
 @dataclass(frozen=True)
-class Cut:
+class ConsistentSnapshot:
+    """The result of a write barrier: the pins and versions of all shards at one moment."""
+
     topology: Topology
     keyspaces: list[str]
     documents: dict[str, bytes]
@@ -86,7 +88,7 @@ class Cut:
     started: float = 0.0
     """On the monotonic clock."""
     summary: StandbySummary | None = None
-    """In a standby: that of the moment which the cut has."""
+    """In a standby: the summary of the moment that the snapshot shows."""
 
     @property
     def term(self) -> int:
@@ -179,17 +181,17 @@ def prepare(cluster: Cluster, keyspaces: Collection[str] | None, followers: Foll
             busy = [link for link in busy if decode_any(answers[link])]
 
 
-def cut_patiently(
+def take_snapshot_patiently(
     cluster: Cluster,
     keyspaces: Collection[str] | None,
-    budget: CutBudget,
+    budget: BarrierBudget,
     patience_s: float,
     *,
     is_mark: bool = False,
     followers: Followers | None = None,
     on_failure: Callable[[ShardKVError], object] = lambda error: None,
-) -> Cut:
-    """Repeat `take_cut` as the budget allows, for up to `patience_s` after the first failure.
+) -> ConsistentSnapshot:
+    """Repeat `take_snapshot` as the budget allows, for up to `patience_s` after the first failure.
 
     A backup outlasts any overload. A mark does not: `backup follow` reports that, and tries again.
     """
@@ -197,7 +199,7 @@ def cut_patiently(
     time.sleep(min(budget.wait_s(), cluster.limit.left_s()))
     while True:
         try:
-            return take_cut(cluster, keyspaces, [budget], is_mark=is_mark, followers=followers)
+            return take_snapshot(cluster, keyspaces, [budget], is_mark=is_mark, followers=followers)
         except ShardKVError as error:
             if not policy.waits_for(error):
                 raise
@@ -209,21 +211,21 @@ def cut_patiently(
             except ShardKVError:
                 if budget.has_timed_out:
                     error.hint = (
-                        "On slow machines, add `?timeout=120` to the cluster's URL: a cut may take a tenth of it."
+                        "On slow machines, add `?timeout=120` to the URL: a write barrier may take a tenth of it."
                     )
                 raise
             on_failure(error)
         time.sleep(min(wait_s, cluster.limit.left_s()))
 
 
-def take_cut(
+def take_snapshot(
     cluster: Cluster,
     keyspaces: Collection[str] | None,
-    budgets: Sequence[CutBudget] = (),
+    budgets: Sequence[BarrierBudget] = (),
     *,
     is_mark: bool = False,
     followers: Followers | None = None,
-) -> Cut:
+) -> ConsistentSnapshot:
     """Make one attempt. A node that does not answer fails it while connecting, before any write is held.
 
     `keyspaces`: None for all. Each of the `budgets` pays for it. `is_mark`: pin nothing. `followers`: chooses the
@@ -272,9 +274,9 @@ def take_cut(
         if moment is not None and _summary(cluster).steps != moment.steps:  # Y4
             raise between_moments()
         if _keyspace_revisions(cluster.topology(), keyspaces) != revisions:
-            raise ShardUnavailable("A keyspace was created, dropped or replaced during the cut.")
+            raise ShardUnavailable("A keyspace was created, dropped or replaced during the write barrier.")
         stack.pop_all()
-    return Cut(topology, [*revisions], documents, nodes, taken_ms, pause_ms, first_asked, moment)
+    return ConsistentSnapshot(topology, [*revisions], documents, nodes, taken_ms, pause_ms, first_asked, moment)
 
 
 def _whole_moment(cluster: Cluster, keyspaces: Collection[str]) -> StandbySummary:
@@ -299,7 +301,7 @@ def _pin_followers(
     """Requires: the primaries hold their writes. An answer that takes longer than their hold would be useless."""
     positions = {shard: position for node in primaries for shard, position in node.pinned.positions.items()}
     if any(shard.id not in positions for shards in copies.values() for shard in shards):
-        raise ShardUnavailable("A primary has not reported the position of its shard in the cut.")
+        raise ShardUnavailable("A primary has not reported the position of its shard in the barrier.")
     for link, shards in copies.items():
         request = FollowerPin([(shard.id, *positions[shard.id]) for shard in shards])
         link.send(Op.BACKUP_PIN_FOLLOWER, request, timeout_s=hold_s)

@@ -1,22 +1,22 @@
-"""`CutHold`: for how long the caller of a cut asks the nodes to hold their writes. Pure.
+"""`BarrierTimeout`: for how long the caller of a barrier asks the nodes to hold their writes. Pure.
 
-A cut needs all nodes to hold at once, so each must wait for the slowest. A short hold spares the writers if a node has
-failed, but no cut ever succeeds with it on slow machines. So it starts short, and grows as far as the caller's timeout
-allows.
+A barrier needs all nodes to hold at once, so each must wait for the slowest. A short hold spares the writers if a node
+has failed, but no barrier ever succeeds with it on slow machines. So it starts short, and grows as far as the caller's
+timeout allows.
 """
 
 HOLD_S = 0.5
 """The first hold."""
 HOLD_S_MAX = 30.0
 HOLD_SHARE = 0.1
-"""The share of the time for which cuts may hold writes. So a hold is also at most this share of the timeout."""
+"""The share of the time for which barriers may hold writes. So a hold is also at most this share of the timeout."""
 GROWTH = 3
 DECAY = 0.9
-"""Slow, because the time that a cut needs varies with the commits that it meets."""
+"""Slow, because the time that a barrier needs varies with the commits that it meets."""
 
 
-class CutHold:
-    """What one caller has learned from its cuts."""
+class BarrierTimeout:
+    """What one caller has learned from its barriers."""
 
     def __init__(self) -> None:
         self._wanted_s = HOLD_S

@@ -1,9 +1,10 @@
-"""`Pins`: this node's shards at the moment of a backup. ../snapshots/cuts.py says why the nodes show one moment.
+"""`Pins`: this node's shards at the moment of a backup. ../snapshots/write_barrier.py says why all agree.
 
-A backup has no hidden rows. It needs none: under the cut, every transaction is applied in all its shards or in none.
+A backup has no hidden rows. It needs none: under the barrier, every transaction is applied in all its shards or in
+none.
 
-Invariants: nothing can be read from a primary whose cut was not confirmed. No row or mark leaves the node while a power
-loss could still take it back.
+Invariants: nothing can be read from a primary whose barrier was not confirmed. No row or mark leaves the node while a
+power loss could still take it back.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from shardkv_node.engine.transfer.outgoing import TabletPin
 from shardkv_node.replication.log.records import Position
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.snapshots.cuts import HeldCut
+from shardkv_node.snapshots.write_barrier import WriteBarrier
 
 DISK_CHECK_INTERVAL_S = 1.0
 
@@ -52,7 +53,7 @@ class Pins:
             self._dumps[shard] = DumpFile(pin)
 
     async def _sync(self) -> None:
-        """Wait until the cut is on disk. That can take seconds, so it happens after the writes have resumed."""
+        """Wait until the barrier is on disk. That can take seconds, so it happens after the writes have resumed."""
         if self._needs_sync:
             store = self._context.store
             if not store.health.poisoned:
@@ -125,14 +126,14 @@ class Pins:
             pin.close()
 
 
-class CutPins(Pins):
+class PrimaryPins(Pins):
     """The pins of a primary. Call `pin`, `resume`, any others, and `close`."""
 
     def __init__(self, context: NodeContext, replicas: BackupReplicas, request: BackupPin) -> None:
         super().__init__(context)
         self._replicas = replicas
         self._request = request
-        self._held = HeldCut(
+        self._held = WriteBarrier(
             context, request.routes, b"", None, hold_ms=request.hold_ms, checks_moment=request.checks_moment
         )
 
@@ -173,7 +174,7 @@ class CutPins(Pins):
 
 
 class FollowerPins(Pins):
-    """The pins of a follower. The command reads them only if the primaries have since confirmed their cut."""
+    """The pins of a follower. The command reads them only if the primaries have since confirmed their barrier."""
 
     async def pin(self, replicas: BackupReplicas, request: FollowerPin) -> BackupPinned:
         positions = {shard: Position(epoch, version) for shard, epoch, version in request.positions}

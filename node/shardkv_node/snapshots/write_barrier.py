@@ -1,8 +1,8 @@
-"""`HeldCut`: keeps writes away from some shards of this node, so that several nodes can show one moment.
+"""`WriteBarrier`: keeps writes away from some shards of this node, so that several nodes can show one moment.
 
-T17  A cut is a shared claim on a range. It waits for the locks of transactions, so none is half applied under it.
-T18  The caller releases the cuts only when all nodes hold theirs. Together they are then the cluster at the moment of
-     the last one, if each node confirms that it has held its claims, and was the primary, throughout.
+T17  A barrier is a shared claim on a range. It waits for the locks of transactions, so none is half applied under it.
+T18  The caller releases the barriers only when all nodes hold theirs. Together they are then the cluster at the moment
+     of the last one, if each node confirms that it has held its claims, and was the primary, throughout.
 
 Invariant: writes are held for at most the hold that the caller has named, whatever it does afterward.
 """
@@ -12,37 +12,37 @@ from collections.abc import Callable
 from math import inf
 
 from shardkv.errors import ShardUnavailable
-from shardkv.wire.cut_hold import HOLD_S, HOLD_SHARE, bounded_hold_s
+from shardkv.wire.barrier_timeouts import HOLD_S, HOLD_SHARE, bounded_hold_s
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.writes.claims.queue import Claim
 
 
 class HoldBudget:
-    """Counts the time in which at least one cut is held. Up to HOLD_S can be saved up. Pure."""
+    """Counts the time in which at least one barrier is held. Up to HOLD_S can be saved up. Pure."""
 
     def __init__(self, now: float) -> None:
-        self._left_s, self._counted_at, self._cuts = HOLD_S, now, 0
+        self._left_s, self._counted_at, self._barriers = HOLD_S, now, 0
         self._ends_at = now
-        """When the last hold runs out. If a cut lasts longer, the node was paused, which must not count as a debt."""
+        """When the last hold runs out. If a barrier lasts longer, the node was paused, which is not counted."""
 
-    def add(self, cuts: int, now: float, hold_s: float = HOLD_S) -> None:
-        """Note that cuts with this hold have started or, if negative, ended."""
-        held_s = max(0.0, min(now, self._ends_at) - self._counted_at) if self._cuts else 0.0
+    def add(self, barriers: int, now: float, hold_s: float = HOLD_S) -> None:
+        """Note that barriers with this hold have started or, if negative, ended."""
+        held_s = max(0.0, min(now, self._ends_at) - self._counted_at) if self._barriers else 0.0
         earned_s = HOLD_SHARE * (now - self._counted_at)
         self._left_s = min(HOLD_S, self._left_s + earned_s - held_s)
-        self._counted_at, self._cuts = now, self._cuts + cuts
-        if cuts > 0:
+        self._counted_at, self._barriers = now, self._barriers + barriers
+        if barriers > 0:
             self._ends_at = max(self._ends_at, now + hold_s)
-        elif not self._cuts:
+        elif not self._barriers:
             self._ends_at = now
 
     def wait_s(self, now: float) -> float:
-        """Return how long a new cut has to wait."""
+        """Return how long a new barrier has to wait."""
         self.add(0, now)
         return max(0.0, -self._left_s / HOLD_SHARE)
 
 
-class HeldCut:
+class WriteBarrier:
     """Call `take`, and then `release` or `abandon`. Raises the error that a request for one of the routes would get."""
 
     def __init__(
@@ -58,7 +58,7 @@ class HeldCut:
     ) -> None:
         if context.views.newest.role.is_standby and not checks_moment:  # Y4
             raise ShardUnavailable(
-                "This cluster is a standby, but the router or command that takes this cut does not know that.",
+                "This cluster is a standby, but the router or command that takes this barrier does not know that.",
                 hint="Retry.",
             )
         self._context = context
@@ -82,7 +82,7 @@ class HeldCut:
         if self._budget is not None:
             self._budget.add(1, self._loop.time(), self._hold_s)
         claims = self._context.committer.claims
-        self._claims = [claims.cut(period, *self._range, self._on_decided) for period in self._periods]
+        self._claims = [claims.barrier(period, *self._range, self._on_decided) for period in self._periods]
         if self._undecided:
             await self._decided.wait()
         wait = claims.new_wait(self._loop.time() + self._hold_s)
@@ -127,7 +127,7 @@ class HeldCut:
         """Resume the writes, and confirm, as for a read, that no other node has served the shards in the meantime."""
         self._require_open()
         if not self._is_taken or self._timer is None:
-            raise ShardUnavailable("This cut is not held.")
+            raise ShardUnavailable("This barrier is not held.")
         self._resume_writes()
         committer = self._context.committer
         if replicated := committer.replicated.intersection(period.tablet for period in self._periods):
@@ -159,4 +159,4 @@ class HeldCut:
 
     def _require_not_abandoned(self) -> None:
         if self.failure:
-            raise ShardUnavailable(f"Node {self._context.me().name} has given up the cut: {self.failure}.")
+            raise ShardUnavailable(f"Node {self._context.me().name} has given up the barrier: {self.failure}.")
