@@ -159,7 +159,7 @@ class ClockCheck:
             opened.fail(UnavailableError(self._reason))
 
     def on_closed(self, connection: ServerConnection) -> None:
-        """It keeps nothing for a connection."""
+        """Do nothing: the witness keeps no state for a connection."""
 
 
 def _witnesses(topology: Topology, name: str, metas: list[str]) -> list[ClockWitness]:

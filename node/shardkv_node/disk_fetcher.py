@@ -28,7 +28,7 @@ from shardkv_node.engine.rows.source import MissingPiece
 from shardkv_node.engine.tables.open_files import AHEAD_PER_MISS, IN_FLIGHT_MAX, OpenFiles
 
 THREADS_MAX = 32
-"""They start when they are needed."""
+"""The most threads for reads. They start when they are needed."""
 READ_BYTES = 256 * 1024
 """The system splits a larger piece into several reads."""
 SHARE = IN_FLIGHT_MAX // 4
@@ -68,7 +68,7 @@ class DiskFetcher:
         self._tick = tick_of(self._loop)
         self._threads = ThreadPoolExecutor(THREADS_MAX, "reads")
         self._singles: list[_Fetch] = []
-        """Those of this tick."""
+        """The single fetches of this tick."""
         self._unpolled_waits = 0
 
     @property

@@ -37,7 +37,7 @@ CONFLICTS_SHARE = 4
 """Conflicts may add 1/CONFLICTS_SHARE to the size of an answer."""
 _NO_KEYS = (Kind.HOME, Kind.RANGE)
 _ANSWERS = Page, ManyPages, CountReply, DeleteRangeReply, Values, Claimed
-"""Of the calls that read or delete rows, or report a conflict."""
+"""The answers of the calls that read or delete rows, or report a conflict."""
 
 
 class HotKeyService:
@@ -150,7 +150,7 @@ class _KeyspaceWindow:
                     self._offer([follow.prefix + name for name, _ in found], [row for _, row in found], _as_read)
 
     def _observe_range(self, call: Call, answer: CountReply | DeleteRangeReply) -> None:
-        """Its keys are not kept, so its rows count for the prefix that they share. One that finds none counts once.
+        """Count the rows of a range for the prefix that they share, since its keys are not kept. No rows count as one.
 
         A count may cover several shards of a hash keyspace. Each gets an equal part of its rows.
         """

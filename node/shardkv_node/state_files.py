@@ -86,7 +86,7 @@ class NodeIdentity:
         self._path = os.path.join(directory, IDENTITY_FILE)
         self._vfs = vfs or OsVfs()
         self.file = self._load(name)
-        """Its contents."""
+        """The contents of the file."""
 
     def _load(self, name: str) -> NodeFile:
         stored_file = _read_identity(self._vfs, os.path.dirname(self._path))
@@ -242,7 +242,7 @@ class SavedChanges(msgspec.Struct, array_like=True, frozen=True):
     """Revision of the `topology.msgpack` that the changes belong to. Those of an earlier one are ignored."""
     revision: int
     entries: list[tuple[str, bytes | None, int]]
-    """Like `SavedTopology.entries`. Without a document: deleted."""
+    """The changed entries, in the form of `SavedTopology.entries`. Without a document: deleted."""
 
 
 _RECORD_HEADER = struct.Struct("<II")

@@ -34,7 +34,7 @@ class ClientLiveness:
 
 
 class SharedLiveness(ClientLiveness):
-    """That of work which is done for several connections. It is abandoned as soon as one of them is."""
+    """The liveness of work that is done for several connections. It is abandoned as soon as one of them is."""
 
     __slots__ = ("members",)
 

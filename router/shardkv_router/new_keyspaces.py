@@ -26,7 +26,7 @@ class _Held:
     opened: OpenRequest
     keyspace: str
     revision: int | None = None
-    """Of the keyspace's document, after the request came; 0: there is none. None: it was not read yet."""
+    """The revision of the keyspace's document, after the request came; 0: there is none. None: not read yet."""
 
 
 class NewKeyspaces:

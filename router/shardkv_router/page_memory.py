@@ -62,7 +62,7 @@ class PageMemory:
 
 
 PAGE_MEMORY = ContextVar[PageMemory | None]("page_memory", default=None)
-"""That of the call which the current task works for, if it only reads."""
+"""The `PageMemory` of the call which the current task works for, if it only reads."""
 
 
 class PageReceiver:

@@ -21,7 +21,7 @@ class PendingReads(msgspec.Struct):
 
     peer: Channel
     receiving_s: float
-    """As in `NodeRequest`, for the rows that wait."""
+    """The `receiving_s` of the peer, as far as that has been added to the deadlines of the waiting rows."""
     frames: list[NodeRequest] = []
     waiting: deque[RowSlice] = msgspec.field(default_factory=deque)
 

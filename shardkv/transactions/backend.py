@@ -24,7 +24,7 @@ class Backend(Protocol):
         ...
 
     def read_small(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
-        """As `read`, but a large value may be cut to `CUT_VALUE_BYTES`."""
+        """Read rows like `read`, but a large value may be cut to `CUT_VALUE_BYTES`."""
         ...
 
     def page(self, scan: ScanRequest) -> TransactionSteps[Page]:
@@ -32,7 +32,7 @@ class Backend(Protocol):
         ...
 
     def pages(self, scans: list[ScanRequest]) -> TransactionSteps[Sequence[Page | None]]:
-        """Like `page`, for scans that differ only in range and size. It may leave out any page but the first."""
+        """Read a page of each scan; they differ only in range and size. It may leave out any page but the first."""
         ...
 
     def verify(self, footprint: Footprint, omitted: Collection[bytes]) -> TransactionSteps[None]:

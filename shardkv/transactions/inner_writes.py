@@ -93,7 +93,7 @@ def check_inner_writes(scope: object, writes: Iterable[InnerWrite]) -> None:
 
 
 def check_inner_range_delete(scope: object, start: bytes, stop: bytes | None) -> None:
-    """Like `check_inner_writes`, for a delete of all keys in [start, stop)."""
+    """Apply `check_inner_writes` to a delete of all keys in [start, stop)."""
     read = (key for _, attempt in _open_attempts() for key in attempt.footprint.versions)
     deleted = (key for key in read if start <= key and (stop is None or key < stop))
     check_inner_writes(scope, (InnerWrite(key, needs_key=True, if_version=None) for key in deleted))

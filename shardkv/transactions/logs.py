@@ -15,7 +15,7 @@ class PendingLog:
     prefix: bytes
     entries: int = 0
     version: int | None = None
-    """That of the commit. None: the attempt is not known to have committed."""
+    """The version of the commit. None: the attempt is not known to have committed."""
     is_sent: bool = False
     """Whether `Attempt.commit_to_log` was called."""
     guards: set[bytes] = field(default_factory=set)

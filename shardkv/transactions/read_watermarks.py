@@ -31,7 +31,7 @@ class AttemptMoment:
     applied: Applied
     """Watermarks that are no later than it."""
     first_keys: int = 0
-    """This many of the footprint's first keys show it."""
+    """The number of the footprint's first keys that show this moment."""
     pages: int = 0
     """So do this many pages."""
     versions: dict[bytes, int] = field(default_factory=dict)

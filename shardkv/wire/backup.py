@@ -73,7 +73,7 @@ class BackupRead(Message):
 class BackupPiece(Message):
     data: bytes
     crc32c: int | None
-    """Of the whole file, in its last piece. None: more pieces follow."""
+    """The checksum of the whole file, in its last piece. None: more pieces follow."""
 
 
 class RestoreBegin(Message):
@@ -81,10 +81,10 @@ class RestoreBegin(Message):
 
     shard: Natural
     revision: Natural
-    """Of a topology that has the shard."""
+    """The revision of a topology that has the shard."""
     layout: bytes
     size: Natural
-    """Of all its files."""
+    """The size of all files of the shard, in bytes."""
 
 
 class RestoreWrite(Message):

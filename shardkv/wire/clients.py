@@ -18,7 +18,7 @@ from shardkv.wire.hot_keys import CALL_BYTES
 from shardkv.wire.messages import Name, ShortMessage
 
 TEXT_LENGTH_MAX = 160
-"""Of a name or a process. The default name fits."""
+"""The most characters of a name or a process. The default name fits."""
 BOUND_BYTES_MAX = 128
 """Longer bounds of a range are cut to this."""
 WEB_CALLER = -1
@@ -72,7 +72,7 @@ class HeldSnapshot(msgspec.Struct, frozen=True, gc=False):
     """A snapshot that a client has taken."""
 
     id: str
-    """As in `SnapshotStatus`."""
+    """The id of the snapshot, as in `SnapshotStatus`."""
     age_s: float
     """Seconds since it was taken."""
     keyspace: str
@@ -90,11 +90,11 @@ class ClientStatus(msgspec.Struct, gc=False):
     id: str
     """For `Admin.disconnect`. It stays the same when a client with a name reconnects."""
     name: str
-    """Its `client_name`, or by default its program, host and pid. Without either: its address."""
+    """The `client_name`, or by default the client's program, host and pid. Without either: its address."""
     user: str
     """The user that it has logged in as; empty without a login."""
     process: str
-    """Its host and pid, as it reports them; empty if it does not."""
+    """The client's host and pid, as it reports them; empty if it does not."""
     address: str
     """The IP address that it connects from, or "local" for a Unix socket."""
     age_s: float = 0.0
@@ -110,7 +110,7 @@ class ClientStatus(msgspec.Struct, gc=False):
     oldest_call: OpenCall | None = None
     """The request that has been open for longest; None if there is none."""
     snapshots: list[HeldSnapshot] = []
-    """Its open snapshots."""
+    """The client's open snapshots."""
     watches: int = 0
     """Number of different ranges and channels on which its watches and subscriptions are waiting."""
     load_shares: dict[str, float] = {}

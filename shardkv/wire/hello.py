@@ -81,7 +81,7 @@ class Identity:
     secret: "bytes | SecretFile | None" = field(default=None, repr=False)  # noqa: UP037
     """Secret of the cluster. A process that has it requires the other side to prove that it has it, too."""
     tls: Any = field(default=None, repr=False, compare=False)
-    """Its `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
+    """The process's `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
     login: Login | None = field(default=None, repr=False, compare=False)
     has_other_routers: bool = field(default=False, compare=False)
     is_hurried: bool = field(default=False, compare=False)
@@ -91,7 +91,7 @@ class Identity:
     bond: Any = field(default=None, repr=False, compare=False)
     """A client's `ClusterBond`, which the transports ask about each router."""
     client_name: str | None = field(default=None, compare=False)
-    """As in `Hello`. Empty: the program, host and pid."""
+    """The name under which operators see a client. Empty: the program, host and pid."""
 
     def secrets(self) -> tuple[bytes, ...]:
         """Return the secrets that are valid now, the newest last."""

@@ -66,7 +66,7 @@ class SampleReply(Message):
     seconds: float
     """For how long it has sampled."""
     threshold: float
-    """As in `KeySample`; from a router, the highest of its nodes."""
+    """The `threshold` of the node's `KeySample`; from a router, the highest of its nodes."""
     silent: dict[str, str] = {}
     """From a router: the nodes whose keys are missing, with the reasons."""
     is_restricted: bool = False

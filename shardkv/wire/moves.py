@@ -24,7 +24,7 @@ class RowMove(ShortMessage):
     """Which rows to move, and where."""
 
     prefix: bytes
-    """Of every key that the write reads or changes. All keys with it must be in one shard."""
+    """The prefix of every key that the write reads or changes. All keys with it must be in one shard."""
     start: bytes
     stop: bytes
     limit: Annotated[int, msgspec.Meta(ge=1, le=MOVED_ROWS_MAX)]
@@ -57,7 +57,7 @@ class Moved(Message):
     has_more: bool = False
     """Whether it has stopped at a limit, so that the range may have more rows."""
     version: int = 0
-    """Of the new keys."""
+    """The version of the new keys."""
     is_repeat: bool = False
     """An earlier copy of the write was applied. Its rows are not in this answer: read them under `target`."""
 

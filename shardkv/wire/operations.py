@@ -49,7 +49,7 @@ class OperationKind(NamedTuple):
     other_right: str | None = None
     """A right for the whole cluster that allows it too."""
     label: str | None = None
-    """Its name in the metrics and the slow log. None: it is not measured, for example because it waits on purpose."""
+    """The name in the metrics and the slow log. None: it is not measured, for example because it waits on purpose."""
     work: Work | None = None
     """The queue in which it waits on a server that is behind. None: it goes first."""
     changes_data: bool = False

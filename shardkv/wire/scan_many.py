@@ -35,13 +35,13 @@ class ScanMany(Message):
     page_bytes: Positive
     """For all pages together."""
     for_transaction: bool = False
-    """Also return TTLs, versions and read watermarks."""
+    """Whether to return TTLs, versions and read watermarks."""
     shards: Annotated[list[tuple[int, int]], Bounded] = []
     """To a node: (shard, epoch) pairs."""
     places: Annotated[list[Natural | None], Bounded] = []
     """To a node, for each range: the place in `shards` of the one to scan. nil: all of them."""
     is_brief: bool = False
-    """As in `ScanRequest`."""
+    """To a router: refuse the scans instead of waiting for an unavailable shard."""
 
     def scan_of(self, limited: LimitedRange) -> ScanRequest:
         """Return the request for one of its ranges alone."""
@@ -60,11 +60,11 @@ class ManyPages(Message):
     """The answer to SCAN_MANY."""
 
     pages: Annotated[list[Page | None], msgspec.Meta(max_length=REQUEST_RANGES_MAX)]
-    """One for each range. nil: request it again. The first is never nil, so that every request makes progress."""
+    """A page for each range. nil: request it again. The first is never nil, so that every request makes progress."""
     shards: list[int] | None = None
     """From a node: those of the request."""
     is_moment: bool = False
-    """As in `Page`, for all pages together."""
+    """Whether one node read all pages and their watermarks in one step; see `Page.is_moment`."""
 
     def answers(self, request: ScanMany) -> bool:
         return len(self.pages) == len(request.ranges) and self.pages[0] is not None

@@ -11,7 +11,7 @@ class ShardUse(Message):
 
     shard: Natural
     bytes: Natural
-    """Of its live keys and values."""
+    """The size of the shard's live keys and values."""
     is_counting: bool = False
     """Whether `bytes` may still lack some rows."""
     owed_bytes: Natural = 0
@@ -35,7 +35,7 @@ class EvictionOrder(Message):
 class ExchangeSizes(Message):
     keyspace: Name
     size_changes: Natural
-    """That of the keyspace's document. Orders count only under the same setting."""
+    """The `size_changes` of the keyspace's document. Orders count only under the same setting."""
     uses: Annotated[list[ShardUse], Bounded]
     orders: Annotated[list[EvictionOrder], Bounded]
     has_waiters: bool = False

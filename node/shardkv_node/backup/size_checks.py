@@ -18,7 +18,7 @@ from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.partition import decode_partition
 
 ITEMS_MAX = 1 << 20
-"""Of one list. An item of a few bytes takes 40 once it is decoded."""
+"""The most items of one list. An item of a few bytes takes 40 once it is decoded."""
 FIELDS_MAX = 16
 SMALL_BLOCK_BYTES = 64 * KIB
 """A data block up to this size is not opened."""

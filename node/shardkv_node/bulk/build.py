@@ -129,7 +129,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def _work(self) -> Path:
-        """Its name keeps the late tasks of an earlier build in the same place out of this one."""
+        """The work directory. Its name keeps the late tasks of an earlier build in the same place out of this one."""
         return Path(self.directory, f"work-{self.version:x}")
 
     # Parts

@@ -8,7 +8,7 @@ from shardkv.topology.documents import ShardDocument
 
 
 class HashScanTime:
-    """That of one node. It counts the attempts of their steps, but not their fetches and replies."""
+    """The scan time of one node. It counts the attempts of the steps, but not their fetches and replies."""
 
     def __init__(self) -> None:
         self._seconds: defaultdict[str, float] = defaultdict(float)

@@ -92,7 +92,7 @@ class IndexLookupReader:
         return fitted(values, bytes_max)
 
     def _read_some(self, keys: list[bytes], homes: list[int | None], bytes_max: int) -> list[bytes | None]:
-        """Like `_read`, if some keys are elsewhere, or cannot exist."""
+        """Read the keys like `_read`, if some are elsewhere, or cannot exist."""
         mask = [home is not None and 0 < len(key) <= self._key_bytes_max for key, home in zip(keys, homes, strict=True)]
         found = iter(self._read([*compress(keys, mask)], [*compress(homes, mask)], bytes_max))
         return [next(found) if is_here else None for is_here in mask]

@@ -27,7 +27,7 @@ from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_frames import to_reported_error
 
 MOVED_BYTES_MAX = 4 * MIB
-"""Of the keys and values of one move, unless it has only one row. They must fit into its answer."""
+"""Limit for the keys and values of one move, unless it has only one row. They must fit into its answer."""
 COPIES = 3
 """Moved rows are in the answer, in the record of their group, and on their way to the followers."""
 

@@ -27,7 +27,7 @@ _Held = tuple[OpenRequest, Answer | Values | Written, int, set[int], "_HeldBytes
 """A request, its reply, the size of the values in that, its replicated tablets, and where that size is counted."""
 _tablets_of = itemgetter(3)
 SMALL_BYTES_MAX = 8 * MIB
-"""Of the held replies that are too small for a grant."""
+"""Limit for the held replies that are too small for a grant."""
 RESUMED_READS = 256
 """Number of waiting reads that start in one turn. Their sizes are unknown, so some may have to wait again."""
 

@@ -21,7 +21,7 @@ from shardkv_node.engine.tables.table_index import SSTableIndex
 
 WARM_SHARE = 3 / 4
 STEP_PARTITIONS = 8
-"""Their filters and indexes are fetched together. With the kernels, that takes the event loop about 0.3 ms."""
+"""Partitions whose filters and indexes are fetched together. With the kernels, that takes the loop about 0.3 ms."""
 IDLE_REST_FACTOR = 1
 BUSY_REST_FACTOR = 9
 """After a step it rests this many times as long, including the wait for the disk. Busy: a request came meanwhile."""
@@ -32,7 +32,7 @@ _Load = Callable[[], None]
 
 
 class Warmer:
-    """That of one node. `requests`: returns the number of requests so far. Call `tick` about once a second."""
+    """Warms the store of one node. `requests`: returns the number of requests so far. Call `tick` each second."""
 
     def __init__(self, store: Store, disk: DiskReads, requests: Callable[[], int]) -> None:
         self._files = store.catalog.files

@@ -57,7 +57,7 @@ SHORT_ROUND_S = 0.25
 REST_S = 0.05
 """Between the rounds after the scan, so that each has more than a few rows."""
 CHANGED_KEYS_MAX = 500_000
-"""They take about 60 MB."""
+"""The most changed keys to remember. They take about 60 MB."""
 SEND_TIMEOUT_S = 10.0
 RETRY_S_MAX = 0.2
 WATCH_INTERVAL_S = 0.2

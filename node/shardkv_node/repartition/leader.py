@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.1
 STEP_TIMEOUT_S = 5.0
 SWITCH_SHARE = 0.6
-"""Of `fence_limit_s`: the time from the drain to the commit. The rest is for the start of the new shards."""
+"""The share of `fence_limit_s` from the drain to the commit. The rest is for the start of the new shards."""
 
 
 class RepartitionLeader:
@@ -55,7 +55,7 @@ class RepartitionLeader:
         self._ids: dict[str, Any] = {"keyspace": keyspace, "attempt_id": attempt.id}
         self._owners: repartition.Owners = {}
         self._revision = 0
-        """That of the view in which it has noted `_owners`."""
+        """The revision of the view from which `_owners` was taken."""
 
     @property
     def _topology(self) -> Topology:

@@ -43,9 +43,9 @@ class RepartitionState(Message):
     """Rises while the node sends rows, or waits for its rate."""
     problem: str = ""
     is_final: bool = False
-    """As in `AttemptFailed`."""
+    """Whether another attempt would have the same problem."""
     term: int = 0
-    """That of its store."""
+    """The term of the node's store."""
     points: list[Point] = []
     """sample: keys that divide its rows."""
 

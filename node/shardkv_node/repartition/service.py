@@ -66,7 +66,7 @@ class RepartitionService:
         self._name = context.me().name
         self._attempts: dict[str, _LocalAttempt] = {}
         self._ended: set[str] = set()
-        """Both by id."""
+        """The ids of the attempts that have ended."""
         self._answering = Tasks()
         self._peers = Peers(context)  # not those of transactions, which would wait behind the batches
         self._peers.local = {Op.REPARTITION_STEP: self._take_step, Op.COPY_ROWS: Receiver(context).receive}

@@ -109,7 +109,7 @@ class ConsistencyChecker:
         self._disk = disk
         self._apply_through = apply_through
         self._runs: dict[str, tuple[asyncio.Task[Comparison], float]] = {}
-        """Those that this node leads, each with the time of the last request."""
+        """The comparisons that this node leads, each with the time of the last request."""
         self._bytes_done: dict[str, dict[str, int]] = {}
         """For each of them, by node: how far it is."""
         self._hashings: dict[str, _Hashing] = {}

@@ -68,7 +68,7 @@ class CopyCheck:
             self._is_reading = False
 
     async def _is_intact(self, number: int) -> bool:
-        """A table that a compaction replaces in the meantime is skipped: the compaction has read it."""
+        """Return whether all tables of a tablet are readable. Skips those that a compaction has read and replaced."""
         store = self._context.store
         if number not in store.catalog.tablets:
             return False

@@ -21,7 +21,7 @@ class _AbsenceStart:
     segment: int
     """The oldest segment that the replica may need."""
     applied_bytes: int
-    """Of its chain on this node."""
+    """The bytes that the shard's chain on this node had applied when the absence started."""
     missed_by_segment: float = inf
     """The replica lacks a write in this segment or an earlier one. Without them, it needs a full copy anyway."""
 

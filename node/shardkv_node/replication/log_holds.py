@@ -27,7 +27,7 @@ class LogHold:
     shard: int
     learner: str
     since: int
-    """Of the learner's replica."""
+    """The `since` of the learner's replica in the topology."""
     segment: int
     appended_bytes: int
     """`Segments.appended_bytes` when the snapshot was taken."""

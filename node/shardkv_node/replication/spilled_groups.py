@@ -21,7 +21,7 @@ KEPT_BYTES_MAX = MIB
 
 
 class SpilledGroups:
-    """Those of a node with `memory_bytes`."""
+    """The spilled groups of a node with `memory_bytes`."""
 
     def __init__(self, space: SpillSpace, memory_bytes: int) -> None:
         self.memory_bytes = memory_bytes

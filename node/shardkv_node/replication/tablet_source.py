@@ -43,7 +43,7 @@ VIEW_WAIT_S = 0.5
 class SnapshotBegin(Message):
     shard: int
     since: int
-    """Of the learner's replica."""
+    """The `since` of the learner's replica in the topology."""
 
 
 class SnapshotBegun(Message):

@@ -50,7 +50,7 @@ def claim_on(participants: Sequence[ReadWriteSet]) -> Claim:
 
 
 class AddingWrite(DependentWrite):
-    """Like `write`, but its `additions` apply to what their keys have just before it. TTLs count from `start_ms`."""
+    """A copy of `write` whose `additions` apply to what their keys have just before it. TTLs count from `start_ms`."""
 
     __slots__ = ("_additions", "_alive", "_clock", "_start_ms")
 

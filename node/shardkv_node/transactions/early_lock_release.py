@@ -11,7 +11,7 @@ from shardkv_node.writes.claims.queue import Claim, Purpose
 
 
 class EarlyCommits:
-    """Those of one node whose write has no known outcome."""
+    """The early commits of one node whose write has no known outcome."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context

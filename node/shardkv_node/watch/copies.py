@@ -18,7 +18,7 @@ class HistorySize(NamedTuple):
     """The size of one history."""
 
     counted: int
-    """Its share of the node's total."""
+    """The history's share of the node's total."""
     whole: int
     """With all of the chains that other shards of the node have inherited too."""
 

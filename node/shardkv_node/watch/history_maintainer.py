@@ -61,7 +61,7 @@ class HistoryMaintainer:
         self.shedding = shedding
         self._holds = holds
         self._wanted_holds: dict[tuple[bytes, int], None] = {}
-        """Likewise, the readers with their `keep_ms`."""
+        """The readers whose holds are still to be written, with their `keep_ms`."""
         self._adding: asyncio.Future[None] | None = None
         self._indexed = SpanSet()
         self._indexing: dict[Span, asyncio.Future[None]] = {}

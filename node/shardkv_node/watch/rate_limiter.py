@@ -8,7 +8,7 @@ from math import inf
 BEAT_S = 0.09
 """Minimum time between two beats. An expiry is reported this much later at most."""
 SHARE = 0.1
-"""Of the node's time, for the scans of all maintainers."""
+"""The share of the node's time, for the scans of all maintainers."""
 SAVED_S = 1.0
 """The share of this much time can be saved up, so that a short scan never rests."""
 STEP_S_MAX = 0.5

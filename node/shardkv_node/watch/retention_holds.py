@@ -25,7 +25,7 @@ class RetentionHolds:
         return len(self._history.holds()) < HOLDS_MAX or self._until_ms(request) > 0
 
     def lasts(self, request: WatchRequest, until_ms: int) -> bool:
-        """Return whether the hold of a watch, and the recording that it needs, last until this time."""
+        """Return whether the history keeps both a watch's retention hold and `HELD_RANGE` until this time."""
         is_recorded = self._history.ranges().keeps(HELD_RANGE[:2], HELD_RANGE[2], until_ms)
         return is_recorded and self._until_ms(request) >= until_ms
 

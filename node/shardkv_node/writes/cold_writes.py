@@ -23,7 +23,7 @@ from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.write_frames import is_shared
 
 _PLAIN = bytes((PUT, DELETE, CHECK))
-"""Such a row reads its key only if it has a condition."""
+"""The kinds of rows that read their key only if they have a condition."""
 
 
 class ColdWrites:

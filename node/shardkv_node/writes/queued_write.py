@@ -20,7 +20,7 @@ class QueuedWrite(msgspec.Struct, eq=False):
     deadline: float | None = None
     """When its sender stops waiting, as a `loop.time()`. With `patience_of_rows`, the earliest such time."""
     bulk_caller: Hashable = None
-    """Its sender, if that sends much at once."""
+    """The write's sender, if that sends much at once."""
     waits_briefly: bool = False
     """Whether other callers would wait with it, if it meets a claim."""
     is_claimed: bool = False
@@ -30,7 +30,7 @@ class QueuedWrite(msgspec.Struct, eq=False):
     patience_of_rows: Sequence[Patience] = ()
     """Only for plain writes from several frames."""
     size: int = 0
-    """Its approximate memory in bytes. The queue that holds it sets this."""
+    """The write's approximate memory in bytes. The queue that holds it sets this."""
     has_fresh_sizes: bool = False
     """Whether the node has queried the other nodes for the size of its keyspace since it arrived."""
 

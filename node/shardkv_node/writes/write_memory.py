@@ -46,7 +46,7 @@ class _SpilledWrite:
 
 
 class WriteMemory:
-    """Its methods require frames whose rows have routes. `handle` gets the writes that return from a spill."""
+    """The write memory of a node. Frames need rows with routes. `handle` gets the writes that return from a spill."""
 
     def __init__(
         self, store: Store, ownership: Ownership, committer: Committer, handle: Callable[[list[OpenRequest]], None]

@@ -68,7 +68,7 @@ def convert_items[T](array: Raw, convert: Callable[[Any], Steps[T]]) -> Steps[li
 
 
 def to_stored(value: Any, bytes_max: int) -> Steps[bytes]:
-    """Like `encode_value`, also for a `Raw`. Raises ValueTooLarge as soon as that passes `bytes_max`."""
+    """Encode a value or a `Raw` like `encode_value`. Raises ValueTooLarge as soon as that passes `bytes_max`."""
     if not isinstance(value, Raw):
         return encode_value(value)
     yield from _check(bytes(value), NESTING_MAX)

@@ -180,7 +180,7 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
 
     @property
     def _raw(self) -> RawStore:
-        """This engine, with bytes as values."""
+        """A view of this engine with bytes as values."""
         if self._codec is None:
             return cast(RawStore, self)
         # A fork may be noticed in the middle of a call, which changes these three in the engine, but not in its copy.

@@ -47,7 +47,7 @@ class ExpiryGuard:
         """Number of groups with conditions, TTLs, or writes that need a current value, and of stops."""
         self.stopped_by: Reservation | None = None
         self.writes_since_stop = 0
-        """Also those that failed: a condition shows an expiry as a read does, and changes no version."""
+        """Writes since the stop. Failed ones count: a condition shows an expiry, but changes no version."""
 
     def stop_clock(self, reservation: Reservation) -> None:
         """Requires: the mutex is held, no group is in flight, and the reservation takes its snapshot next."""

@@ -164,14 +164,14 @@ class LogReplay:
         self.last_versions = {number: tablet.flushed_version for number, tablet in state.tablets.items()}
         self.segments: list[tuple[int, int]] = []
         self._valid_end = 0
-        """Of the last segment. The groups between its end in `segments` and here may not be on disk."""
+        """The valid end of the last segment. The groups between its end in `segments` and here may not be on disk."""
         self._resident_bytes = 0
         self._bytes_max = inf
         self._output: TableOutput | None = None
         self.hlc = 0
 
     def run_within(self, bytes_max: float, output: TableOutput) -> dict[int, list[TableMeta]]:
-        """Like `run`, but if the memtables overflow, leave them empty and write all rows to `output`.
+        """Replay like `run`, but if the memtables overflow, leave them empty and write all rows to `output`.
 
         Returns the durable tables of each tablet, oldest first.
         """

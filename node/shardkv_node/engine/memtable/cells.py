@@ -56,7 +56,7 @@ def cell_value(cell: bytes, clock: Callable[[], int]) -> bytes | None:
 
 
 def cell_row(cell: bytes, clock: Callable[[], int]) -> tuple[bytes, int, int] | None:
-    """As `cell_value`, but return (value, version, expiry)."""
+    """Return (value, version, expiry) of a cell, under the same conditions as `cell_value`."""
     kind, version = _unpack_header(cell)
     if kind == PUT:
         return cell[CELL_HEADER_BYTES:], version, NO_EXPIRY

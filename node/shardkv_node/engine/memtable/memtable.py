@@ -229,7 +229,7 @@ class Memtable(RangeSource):
                 return found
 
     def get_put(self, key: bytes) -> bytes | None:
-        """As `get`, but return None for a delete too."""
+        """Look up a key like `get`, but return None for a delete too."""
         cell = self.get(key)
         return cell if cell is not None and cell[0] != DELETE else None
 

@@ -48,7 +48,7 @@ class MemtableView(RangeSource):
         return span_of(keys, old_cells, end, reverse=reverse, bytes_max=bytes_max)
 
     def sorted_keys(self) -> list[list[bytes]]:
-        """As `Memtable.sorted_keys`. For those that are newer than the view, `get` returns None."""
+        """Return the memtable's `sorted_keys`. For keys that are newer than the view, `get` returns None."""
         return self._memtable.sorted_keys()
 
     def cells_before(self, keys: list[bytes], cells: list[bytes]) -> list[bytes | None]:

@@ -55,7 +55,7 @@ class _DroppedValue(bytes):
 
 
 class LargeValues:
-    """Those of one round."""
+    """The large values of one round."""
 
     held_bytes = 0
     dropped_bytes = 0

@@ -49,7 +49,7 @@ ROWS_EXAMINED_MAX = 4 * 1024
 """A page ends after about this many rows, live or not, so that a long run of tombstones does not block the caller."""
 
 DROPPED_BYTES_MAX = 2 * 1024 * 1024
-"""Likewise, after about this many bytes that it has read and does not return: of dead rows, and with `keys_only`."""
+"""A page also ends after reading about this many bytes that it does not return: dead rows, and with `keys_only`."""
 
 ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 2, 16
 """Minimum rows of a round after a known gap, and after a round without live rows. More dead rows are likely there."""

@@ -31,7 +31,7 @@ class ClippedTable(RangeSource):
         self.blocks = replace(table.blocks, clip=(self._start, self._stop))
 
     def partition_stops(self) -> tuple[list[bytes], int]:
-        """As `SSTable.partition_stops`, for the partitions that may have rows inside the clip."""
+        """Return `SSTable.partition_stops` for the partitions that may have rows inside the clip."""
         stops, _ = self.table.partition_stops()
         first, last = bisect_right(stops, self._start), bisect_left(stops, self._stop)
         return [*stops[first:last], self._stop], first
@@ -47,11 +47,11 @@ class ClippedTable(RangeSource):
         return self.table.read(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max, scan=scan)
 
     def partition_ends(self) -> list[bytes]:
-        """As `SSTable.partition_ends`, including partitions outside the clip."""
+        """Return `SSTable.partition_ends`, including partitions outside the clip."""
         return self.table.partition_ends()
 
     def points(self) -> Iterator[tuple[bytes, int]]:
-        """As `SSTable.points`, for the partitions that may have rows inside the clip."""
+        """Return `SSTable.points` for the partitions that may have rows inside the clip."""
         for last_key, size in self.table.points():
             if last_key >= self._start:
                 yield last_key, size

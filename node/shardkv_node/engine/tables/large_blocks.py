@@ -26,7 +26,7 @@ class TooManyLargeBlocks(Exception):
 
 
 class LargeBlocks:
-    """Those of one store. Only its owner uses it."""
+    """The keys of the large blocks of one store. Only the store's owner uses it."""
 
     __slots__ = ("_kept_bytes", "keys", "learned_bytes", "open_bytes_max")
 

@@ -38,7 +38,7 @@ class TableMeta(msgspec.Struct, array_like=True, frozen=True):
     """Latest expiry of a row, in milliseconds since 1970. 0: no row has one, or a release before this field wrote the
     table."""
     first_expiry: int = 0
-    """Likewise, the earliest one."""
+    """Earliest expiry of a row, with the unit and the 0 of `last_expiry`."""
 
     def may_have_dead_rows(self, now_ms: float) -> bool:
         """Return whether rewriting this file alone might remove a row."""

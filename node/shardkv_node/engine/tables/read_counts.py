@@ -15,7 +15,7 @@ NAMES = (
     "table_read_bytes",
     "rows_decoded",
 )
-"""As in `Store.stats`. docs/metrics.md explains them."""
+"""The names of the counts in `Store.stats`. docs/metrics.md explains them."""
 ROW_HITS, ROW_MISSES, REJECTIONS, FALSE_POSITIVES, BLOCKS_READ, BYTES_READ, ROWS_DECODED = range(len(NAMES))
 
 

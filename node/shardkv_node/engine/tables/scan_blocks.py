@@ -157,7 +157,7 @@ class ScanBlocks:
         return malformed(self._path, offset, error)
 
     def decode(self, bodies: list[bytes], offset: int, start: bytes = b"", rows: int = sys.maxsize) -> Columns:
-        """As `decode_rows`, for blocks from this offset on. Raises `Corruption`."""
+        """Decode the rows of the blocks from this offset on. Raises `Corruption`."""
         try:
             columns = decode_rows(bodies, start, rows)
         except (msgspec.MsgspecError, ValueError) as error:

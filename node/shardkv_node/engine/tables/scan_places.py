@@ -28,7 +28,7 @@ class ScanPlaces:
 
     def __init__(self) -> None:
         self.tablets: Sized = ()
-        """Those of the store. The budget follows their number."""
+        """The tablets of the store. The budget follows their number."""
         self.memory_scale = 1.0
         """The share of both budgets that a node with little memory allows."""
         self.kept_bytes = 0

@@ -45,7 +45,7 @@ class TabletInventory:
     tables: list[tuple[str, TableMeta | None]] = field(default_factory=list)
     """(file name, metadata from the manifest), in any order. A file with several clips is listed once for each."""
     records_of: int = 0
-    """As in the manifest: the tablet whose dedupe records these are, or 0."""
+    """The tablet whose dedupe records these are, or 0."""
 
 
 _Known = dict[str, dict[int, list[TableMeta]]]

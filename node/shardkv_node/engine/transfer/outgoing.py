@@ -28,7 +28,7 @@ class PinManifest(msgspec.Struct, array_like=True, frozen=True):
     records_version: int = 0
     """The last version of the dedupe records. 0: there are none."""
     records: list[tuple[int, TableMeta]] = []
-    """The same for the dedupe records."""
+    """The tables of the dedupe records, each with its level."""
 
     @property
     def files(self) -> dict[str, TableMeta]:
@@ -98,7 +98,7 @@ class TabletPin:
 
     _store: str
     manifest: PinManifest
-    """Its versions are those at the time of the pin. Files and dump together have all writes up to them."""
+    """The tables and versions at the time of the pin. Files and dump together have all writes up to those versions."""
     _dump: MemtableDump
     _release: Callable[[], None]
     closed: bool = False

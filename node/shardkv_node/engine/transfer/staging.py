@@ -46,7 +46,7 @@ class StagingImport:
         self.levels: list[list[TableMeta]] = []
         """The fetched tables by level, with their names in this store."""
         self.records: list[list[TableMeta]] = []
-        """The same for the dedupe records."""
+        """The fetched tables of the dedupe records, by level."""
         self._vfs = core.vfs
         self._directory = directory
         self._table_directory = filenames.table_directory(core.directory)

@@ -20,7 +20,7 @@ PREPARED, RECORD = b"p", b"c"
 SLOTS_MAX = 1 << 16
 SLOT_COUNT_KEY = bytes(8) + b"n" + bytes(2)
 PREPARED_MS_POSITION = 7
-"""Of `prepared_ms` among the fields of a prepare record."""
+"""The position of `prepared_ms` among the fields of a prepare record."""
 
 WATCH_PREFIX = b"\xff" * 16
 DELETED_RANGES, DELETED_RANGES_END = WATCH_PREFIX + b"x", WATCH_PREFIX + b"y"
@@ -50,10 +50,10 @@ class DeletedRange(msgspec.Struct, array_like=True, frozen=True):
     """A deleted range in a shard with a loss: format 1. Add fields only at the end, with a default."""
 
     loss_term: int
-    """Of the latest loss before it."""
+    """The term of the latest loss before the delete."""
     keys: tuple[bytes, bytes | None]
     hash_tokens: tuple[int, int | None]
-    """Those of the shard. A range shard has all, and limits `keys` instead."""
+    """The hash tokens of the shard. A range shard has all, and limits `keys` instead."""
 
 
 def deleted_range_key(deleted: DeletedRange) -> bytes:

@@ -20,7 +20,7 @@ class LoggedGroup(msgspec.Struct, eq=False, gc=False):
 
     record: Group
     serial: int
-    """Its number among the records since the node started. It is durable once that many are synced."""
+    """The group's number among the records since the node started. It is durable once that many are synced."""
     rows: list[RowsEntry] | None = None
     """The decoded rows, if this node sequenced them and keeps them in memory."""
 

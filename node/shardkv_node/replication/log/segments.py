@@ -23,7 +23,7 @@ from shardkv_node.replication.log.recovery import segment_numbers, segment_path
 SEGMENT_BYTES = 16 * MIB
 """New records after which the next segment starts. Recovery reads this much."""
 SEGMENT_BATCHES = 256 * 1024
-"""The same in batches. Recovery needs some 500 bytes for each, which is far more than a small one takes in the log."""
+"""Batches after which the next segment starts. Recovery needs some 500 bytes for each, however small."""
 
 
 @dataclass(slots=True)

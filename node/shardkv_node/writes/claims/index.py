@@ -98,7 +98,7 @@ class ClaimIndex:
         ]
 
     def ahead_of(self, claim: Claim) -> Iterator[Claim]:
-        """Like `against`, for the claims with earlier places. The nearest tend to come first."""
+        """Yield the claims of `against` that have earlier places. The nearest tend to come first."""
         walk = _backward_from(self.line, claim)
         if self._filed is None:
             yield from walk
