@@ -1,8 +1,7 @@
 """The part of a node in backups and restores. The command (`shardkv.backup`) moves the data.
 
     service                  answers the BACKUP and RESTORE calls
-    prepare, pins, dump_file
-                             a backup: get the store ready, pin its shards, and send the rows that are only in memory
+    pins, dump_file          a backup: pin the shards, and send the rows that are only in memory
     replica_pins             the same for a follower, at the position of its primary
     upload, size_checks      a restore: receive the files of a shard, and install them
 
