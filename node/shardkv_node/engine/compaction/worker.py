@@ -6,12 +6,14 @@ the middle of a job: its parent was killed then, and must not run into its write
 store deletes incomplete outputs.
 """
 
+import fcntl
 import gc
 import os
 import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, BinaryIO, cast
 
@@ -21,7 +23,6 @@ sys.modules.setdefault("typing_extensions", cast(Any, None))
 from shardkv_node.engine.compaction.compaction import run  # noqa: E402
 from shardkv_node.engine.compaction.job import CompactionJob, FlushJob, Job  # noqa: E402
 from shardkv_node.engine.compaction.worker_protocol import decode_job, encode_reply, read_message, write_message  # noqa: E402
-from shardkv_node.engine.compaction.worker_turn import WorkerTurn  # noqa: E402
 from shardkv_node.engine.files.vfs import OsVfs, Vfs  # noqa: E402
 
 _NICENESS = 5
@@ -50,7 +51,7 @@ def main() -> None:
 def _reply_to(vfs: Vfs, job: Job) -> bytes:
     """Run the job and return the reply. Every error is a result too, even that of a bug."""
     started = time.monotonic()
-    turn: WorkerTurn | None = None
+    turn: WorkerLock | None = None
 
     def pause(written_bytes: int) -> None:
         """Limit the job to its rate, and let another worker have its turn."""
@@ -63,7 +64,7 @@ def _reply_to(vfs: Vfs, job: Job) -> bytes:
 
     try:
         if isinstance(job, FlushJob | CompactionJob) and job.takes_turns:
-            turn = WorkerTurn(job.output_directory)
+            turn = WorkerLock(job.output_directory)
             turn.take()
         return encode_reply(run(vfs, job, pause))
     except Exception as error:  # noqa: BLE001
@@ -89,6 +90,35 @@ def _take_stdout() -> BinaryIO:
     replies = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     return replies
+
+
+class WorkerLock:
+    """The turn among the jobs that write to `directory`. Where directories cannot be locked, nobody waits.
+
+    A worker needs up to four copies of a huge value while it writes its block, and a compaction two between its blocks.
+
+    Invariant: the turn of a worker ends with its process, since it is a lock on a directory.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._turn = os.open(directory, os.O_RDONLY)
+        self._next = os.open(os.path.join(directory, os.pardir), os.O_RDONLY)
+        """Locked by the worker that waits. Otherwise the one that ends its turn would get it again at once."""
+
+    def take(self) -> None:
+        with suppress(OSError):
+            fcntl.flock(self._next, fcntl.LOCK_EX)
+            fcntl.flock(self._turn, fcntl.LOCK_EX)
+        with suppress(OSError):
+            fcntl.flock(self._next, fcntl.LOCK_UN)
+
+    def end(self) -> None:
+        with suppress(OSError):
+            fcntl.flock(self._turn, fcntl.LOCK_UN)
+
+    def close(self) -> None:
+        os.close(self._turn)
+        os.close(self._next)
 
 
 if __name__ == "__main__":

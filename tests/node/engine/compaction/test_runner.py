@@ -19,6 +19,7 @@ import pytest
 from shardkv.errors import Corruption, StorageError
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, DedupeMergeJob, FlushJob, SegmentSpan
 from shardkv_node.engine.compaction.runner import JobRunner
+from shardkv_node.engine.compaction.worker import WorkerLock
 from shardkv_node.engine.compaction.worker_process import WorkerProcess, worker_command
 from shardkv_node.engine.compaction.worker_protocol import (
     Outcome,
@@ -28,7 +29,6 @@ from shardkv_node.engine.compaction.worker_protocol import (
     encode_reply,
     write_message,
 )
-from shardkv_node.engine.compaction.worker_turn import WorkerTurn
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
@@ -414,7 +414,7 @@ def test_close_may_be_called_again(times: int) -> None:
 def test_a_job_waits_for_its_turn_and_gets_the_next_one(tmp_path: Path) -> None:
     owner, job = Owner(), msgspec.structs.replace(some_job(tmp_path), takes_turns=True)
     waiter = re.compile(rf"-> FLOCK .*:{os.stat(job.output_directory).st_ino} ")
-    with running(owner) as runner, closing(WorkerTurn(job.output_directory)) as turn:
+    with running(owner) as runner, closing(WorkerLock(job.output_directory)) as turn:
         turn.take()
         runner.submit(job, owner.outcomes.append)
         until(lambda: waiter.search(Path("/proc/locks").read_text()))
