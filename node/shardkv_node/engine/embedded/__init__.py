@@ -4,9 +4,9 @@
     reader, writer            its reads and snapshots; its writes
     maintenance               its `flush`, `compact` and `stats`
     group_commit, fast_path   writes of several threads that share a sync; single puts without a group
-    transactions, reservations, lock_waiters
+    transactions, reservations
                               transactions and locks
-    expiry_guard, interrupts  protect short steps from an expiry, and from Ctrl-C
+    expiry_guard              protects short steps from an expiry
 
 Invariant: the `Store` has no locks, so it is used only under the engine's mutex. Only gets work without it.
 """

@@ -14,6 +14,7 @@ belong to the parent.
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NoReturn, Self, cast, overload
@@ -28,6 +29,7 @@ from shardkv.layers.contexts import StoreContext
 from shardkv.layers.views import LayerView
 from shardkv.limits import Limits
 from shardkv.locks.lock import Lock
+from shardkv.locks.queues import LockQueues
 from shardkv.public import public
 from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import names_of_queues
@@ -41,7 +43,6 @@ from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.write_batch import Text
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import GroupCommit
-from shardkv_node.engine.embedded.lock_waiters import LockWaiters
 from shardkv_node.engine.embedded.maintenance import EngineMaintenance
 from shardkv_node.engine.embedded.reader import EngineSnapshot, pack_path
 from shardkv_node.engine.embedded.transactions import (
@@ -366,3 +367,36 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
                 f"The store at {self.directory} was opened by process {self._pid}; a forked child cannot use it.",
                 hint="Open it after the fork, in one process only, or run a node and use a client.",
             )
+
+
+class LockWaiters:
+    """Any thread may call its methods."""
+
+    def __init__(self) -> None:
+        self._mutex = threading.RLock()
+        self._queues = LockQueues()
+        self._wakeups: dict[bytes, threading.Event] = {}
+
+    def ask(self, key: bytes, waiter: bytes, waited_s: float | None, *, is_free: bool) -> int:
+        """Return the position of a waiter. With `waited_s` None, remove it."""
+        with self._mutex:
+            if waited_s is None:
+                self._queues.leave(key, waiter, is_free=is_free)
+                self._wakeups.pop(waiter, None)
+                return 0
+            position = self._queues.ask(key, waiter, waited_s, is_free=is_free, now=time.monotonic())
+            if position and waiter not in self._wakeups:
+                self._wakeups[waiter] = threading.Event()
+            return position
+
+    def pause(self, waiter: bytes, seconds: float) -> None:
+        """Sleep for this long, or until the waiter is next."""
+        if wakeup := self._wakeups.get(waiter):
+            wakeup.wait(seconds)
+            wakeup.clear()
+
+    def on_release(self, key: bytes) -> None:
+        """Wake the first waiter of a lock."""
+        with self._mutex:
+            if wakeup := self._wakeups.get(self._queues.first(key) or b""):
+                wakeup.set()
