@@ -3,7 +3,6 @@
     manifest       the stored format: a log of edits
     identity       the id that tells a new store from one that has lost its files
     recovery       opens a store
-    replay_tables  takes the rows of a log that is too long for the memtables
 
 Invariants: an edit is synced before anything depends on it. Recovery can be interrupted and repeated; if it finds
 damage, it changes nothing.

@@ -2,7 +2,7 @@
 
     1. read the manifest that CURRENT names: it lists the tablets, the tables and the first log segment needed;
     2. read the log segments from there on, and apply writes later than a tablet's `flushed_version` to memtables.
-       If they overflow, all rows go to tables instead, one set of memtables at a time (replay_tables.py);
+       If they overflow, all rows go to tables instead, one set of memtables at a time (`write_memtable`);
     3. copy the part of the last segment that may not be synced into a new, synced segment: such data can still be
        readable after a crash of the process, but lost after a crash of the machine;
     4. make a new manifest the current one, with the term increased by one;
@@ -15,11 +15,13 @@ the log, unless the disk has no room for the tables.
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from math import inf
 from operator import gt
+
+import google_crc32c
 
 from shardkv.errors import Corruption, DiskFull
 from shardkv_node.engine.files import filenames
@@ -39,9 +41,10 @@ from shardkv_node.engine.manifest.manifest import (
     read_manifest,
     start_manifest,
 )
-from shardkv_node.engine.manifest.replay_tables import open_output, remove_leftovers, write_memtable
+from shardkv_node.engine.memtable.cells import unpack_cells
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.columns import SEQNO_BITS, VERSION_MAX, expand_u64
+from shardkv_node.engine.tables.merger import Merger, run_of_entries
 from shardkv_node.engine.tables.meta import TableMeta, TableOptions
 from shardkv_node.engine.tables.output import TableOutput
 
@@ -373,3 +376,39 @@ def sweep(vfs: Vfs, directory: str, state: ManifestState, manifest_number: int) 
     for path in unused:
         vfs.remove(path)
     return [os.path.relpath(path, directory) for path in unused]
+
+
+def open_output(
+    vfs: Vfs, directory: str, state: ManifestState, options: TableOptions, random_bytes: Callable[[int], bytes]
+) -> TableOutput:
+    """Return the writer of the tables that take the rows of a log which is too long for the memtables.
+
+    Invariant: they become part of the store all at once, with the manifest that ends the recovery. Until then the log
+    has their rows, so a crash leaves only unreferenced files.
+    """
+    job_id = _job_prefix(state) + random_bytes(2).hex()
+    tables = filenames.table_directory(directory)
+    return TableOutput(vfs, tables, job_id=job_id, file_number=state.next_file, options=options)
+
+
+def remove_leftovers(vfs: Vfs, directory: str, state: ManifestState, names: Iterable[str]) -> None:
+    """Delete the tables among `names` that interrupted recoveries of this state wrote, so that they cannot pile up.
+
+    Other unreferenced tables must stay for now: the edit that has replaced them may not be on disk yet.
+    """
+    for name in sorted(set(names) - state.table_names()):
+        number, job_id = filenames.parse_table_name(name) or (0, "")
+        if number >= state.next_file and job_id.startswith(_job_prefix(state)):
+            vfs.remove(filenames.table_path(directory, name))
+
+
+def _job_prefix(state: ManifestState) -> str:
+    """Return the half of the job id that all attempts share. The term rises once one of them succeeds."""
+    return f"{google_crc32c.value(state.store_id + b'%d' % state.term):08x}"[:4]
+
+
+def write_memtable(output: TableOutput, tablet: int, memtable: Memtable) -> None:
+    """Write all rows to tables of their own, including deletes and expired rows."""
+    parts = [unpack_cells(list(cells), list(cells.values())) for cells in memtable.parts() if cells]
+    source = iter([run_of_entries(parts)])
+    output.add_merged(tablet, Merger([source], drop_tombstones=False, now_ms=0), lambda _: None)
