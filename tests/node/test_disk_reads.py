@@ -239,7 +239,7 @@ async def test_a_page_reads_all_its_tables_at_once(tmp_path):
 @pytest.mark.parametrize("end", ["answered", "abandoned", "late", "unreadable"])
 async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, end):
     async with cold_node(tmp_path, ROWS) as node:
-        places = node.store.catalog.cache.places
+        places = node.store.catalog.cache.positions
         if end == "late":
             node.disk.answers.clear()
             assert (await node.ask(replace(COLD[name][0], deadline_ms=100))).code == "deadline_exceeded"

@@ -9,7 +9,7 @@
     reader, table_index, sketch, partition_directory
                                   `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones without a head
-    scan_places, read_ahead       what scans keep between pages, and what they fetch next
+    read_ahead                    what scans fetch next
     kept_cursors                  keeps the places of a page in its runs while it waits
     point_reads, fences, system_calls
                                   find the row of a key, and its block; read that

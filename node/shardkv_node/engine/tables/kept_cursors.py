@@ -5,8 +5,8 @@ those blocks, so that it reads each of them once. A run never changes, so its cu
 meantime. Memtables are read again by each attempt.
 
 Invariants:
-  - all calls together keep at most `ScanPlaces.cursor_bytes_max`. A cursor that does not fit is dropped, and its blocks
-    are read again;
+  - all calls together keep at most `ScanPositionCache.cursor_bytes_max`. A cursor that does not fit is dropped, and its
+    blocks are read again;
   - a cursor holds no descriptor, and pins no file. That of a run which was replaced is dropped by the next attempt.
 """
 
@@ -19,10 +19,10 @@ from shardkv_node.engine.tables.block_cache import BlockCache
 class KeptCursors:
     """Use it as a context manager, around the attempts and steps of one call. Only for the owner of the store."""
 
-    __slots__ = ("_bytes", "_cursors", "_places")
+    __slots__ = ("_bytes", "_cursors", "_positions")
 
     def __init__(self, cache: BlockCache) -> None:
-        self._places = cache.places
+        self._positions = cache.positions
         self._cursors: dict[RangeSource, Any] = {}
         self._bytes = 0
 
@@ -35,16 +35,16 @@ class KeptCursors:
     @property
     def room_bytes(self) -> int:
         """How much `keep` may get."""
-        return self._places.cursor_bytes_max - self._places.cursor_bytes
+        return self._positions.cursor_bytes_max - self._positions.cursor_bytes
 
     def take(self) -> dict[RangeSource, Any]:
         """Return the cursors by their runs, and release their memory."""
         cursors, self._cursors = self._cursors, {}
-        self._places.cursor_bytes -= self._bytes
+        self._positions.cursor_bytes -= self._bytes
         self._bytes = 0
         return cursors
 
     def keep(self, cursors: dict[RangeSource, Any], size: int) -> None:
         """Keep cursors that hold this many bytes. Requires: the earlier ones were taken."""
         self._cursors, self._bytes = cursors, size
-        self._places.cursor_bytes += size
+        self._positions.cursor_bytes += size

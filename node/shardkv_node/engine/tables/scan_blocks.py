@@ -83,14 +83,15 @@ class ScanBlocks:
     def body(self, index: Partition | Sketch, block: int, offset: int, course: Course) -> bytes:
         """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`, `TooManyLargeBlocks`.
 
-        A full cache keeps it if short scans read it repeatedly. It then also stays among the `ScanPlaces`, since the
-        other blocks of the same page may evict it. So does that of a longer scan, whose next pages need its other rows.
+        A full cache keeps it if short scans read it repeatedly. It then also stays among the `ScanPositionCache`, since
+        the other blocks of the same page may evict it. So does that of a longer scan, whose next pages need its other
+        rows.
         """
         cache = self.cache
         if cache is None:
             return self._open(index, block, offset)
         key = self.body_base + offset
-        body: bytes | None = cache.get(key) or cache.places.get(key)
+        body: bytes | None = cache.get(key) or cache.positions.get(key)
         if body is not None:
             return body
         if cache.large_blocks.learned_bytes >= LEARNED_BYTES_MAX:
@@ -115,13 +116,13 @@ class ScanBlocks:
         if is_admitted:
             cache.put(key, body, body_charge(len(body)))
         if not has_room and (is_admitted or not is_short or course.continues):
-            cache.places.keep(key, body, body_charge(len(body)))
+            cache.positions.keep(key, body, body_charge(len(body)))
 
     def large_value(self, partition: Partition, block: int, course: Course) -> bytes:
         """Return the value of a large row. Raises `Corruption`, `NotInMemory`."""
         cache, offset = self.cache, partition.offsets[block]
         key, end = self.body_base + offset, offset + partition.sizes[block]
-        body: bytes | None = None if cache is None else cache.get(key) or cache.places.get(key)
+        body: bytes | None = None if cache is None else cache.get(key) or cache.positions.get(key)
         if body is None:
             try:
                 body = self._open(partition, block, offset)
@@ -140,7 +141,7 @@ class ScanBlocks:
         None also while the disk has room, since `body` then starts the read.
         """
         files, cache, key = self._files, self.cache, self.body_base + offset
-        if files.room or files.may_wait or cache is None or key in cache.blocks or cache.places.get(key):
+        if files.room or files.may_wait or cache is None or key in cache.blocks or cache.positions.get(key):
             return None
         file = files.get(self._path)
         return files.missing_piece(file, offset, size) if point_reads.is_absent(file, offset, size) else None

@@ -9,7 +9,7 @@ from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.source import SHORT_SCAN_ROWS, NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import scan_places
+from shardkv_node.engine.tables import block_cache
 from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX
 from tests.node.engine.store_driver import commit
 from tests.node.engine.tablets.fetching_disk import FetchingVfs
@@ -86,10 +86,10 @@ def test_a_long_scan_without_a_cache_reads_each_byte_about_once_and_rarely_waits
 
 
 def test_places_stay_within_their_budget_and_expire(path, monkeypatch):
-    monkeypatch.setattr(scan_places, "KEPT_BYTES_MAX", 100_000)
+    monkeypatch.setattr(block_cache, "KEPT_BYTES_MAX", 100_000)
     with opened(path, 0) as store:
         assert cold_scan(store, tablets_of(store, 8), b"", KEYS[500], reverse=False)[0] == KEYS[:500]
         assert 0 < store.stats()["scan_places_bytes"] <= 100_000
-        for _ in range(scan_places.IDLE_TICKS + 1):
+        for _ in range(block_cache.IDLE_TICKS + 1):
             store.tick()
         assert store.stats()["scan_places_bytes"] == 0

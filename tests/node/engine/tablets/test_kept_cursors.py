@@ -10,7 +10,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows import source
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import scan_blocks, scan_places, writer
+from shardkv_node.engine.tables import block_cache, scan_blocks, writer
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.engine.tables.table_index import SSTableIndex
@@ -122,8 +122,8 @@ def test_a_page_of_many_blocks_waits_a_few_times(store, reverse):
 
 
 def test_waiting_pages_share_one_budget_and_release_it(store, monkeypatch):
-    monkeypatch.setattr(scan_places, "CURSOR_BYTES_MAX", 400_000)
-    places, tablets = store.catalog.cache.places, [*store.tablets.labels]
+    monkeypatch.setattr(block_cache, "CURSOR_BYTES_MAX", 400_000)
+    places, tablets = store.catalog.cache.positions, [*store.tablets.labels]
     calls = {place: KeptCursors(store.catalog.cache) for place in range(2000, 7000, 500)}
     most_bytes = 0
     while calls:
@@ -178,7 +178,7 @@ def test_waiting_scans_agree_with_a_dict_through_writes_flushes_compactions_and_
     monkeypatch.setattr(writer, "PARTITION_BLOCKS", chance.choice([3, 20]))
     monkeypatch.setattr(source, "SHORT_SCAN_ROWS", 30)
     monkeypatch.setattr(scan_blocks, "LARGE_BLOCK_BYTES", chance.choice([500, 10**6, 10**6]))
-    monkeypatch.setattr(scan_places, "CURSOR_BYTES_MAX", chance.choice([4000, 10**6]))
+    monkeypatch.setattr(block_cache, "CURSOR_BYTES_MAX", chance.choice([4000, 10**6]))
     sizes = {"block_bytes": 200, "table_bytes_max": 8000, "block_cache_bytes": chance.choice([0, 100_000])}
     with opened(tmp_path, **sizes) as store:
         shards, pages_read = Shards(store, chance), 0
@@ -204,4 +204,4 @@ def test_waiting_scans_agree_with_a_dict_through_writes_flushes_compactions_and_
                         break
                     assert start < page.frontier < stop
                     start, stop = (start, low) if reverse else (high, stop)
-        assert pages_read > 20 and store.catalog.cache.places.cursor_bytes == 0
+        assert pages_read > 20 and store.catalog.cache.positions.cursor_bytes == 0
