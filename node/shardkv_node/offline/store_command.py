@@ -5,13 +5,18 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from itertools import chain, islice
+from pathlib import Path
 from typing import Any
 
 import click
-lazy import msgspec
+import msgspec
 
 from shardkv.base.units import counted
+from shardkv.errors import StorageError
+from shardkv_node.shard_changes.lost_shards import keeps_deletes
+from shardkv_node.state_files import read_topology
 lazy from shardkv_node.engine.files.vfs import OsVfs
 lazy from shardkv_node.engine.manifest.identity import read_identity
 lazy from shardkv_node.engine.tables.format import FORMAT_VERSION
@@ -20,7 +25,6 @@ lazy from shardkv_node.engine.tools.dump import dump, store_stats
 lazy from shardkv_node.engine.tools.repair import put_in_place, repair_store
 lazy from shardkv_node.engine.tools.store_paths import StoreKind, find_store, find_target, offline
 lazy from shardkv_node.engine.tools.verify import verify_file, verify_store
-lazy from shardkv_node.offline.kept_deletes import kept_deletes
 lazy from shardkv_node.replication.offline import mark_repaired, verify_log
 lazy from shardkv_node.transactions.offline import unfinished_transactions
 
@@ -340,3 +344,12 @@ def _line(item: dict[str, Any]) -> str:
 
 def _pairs(facts: dict[str, Any]) -> str:
     return ", ".join(f"{name} {_json(v) if isinstance(v, list | dict) else v}" for name, v in facts.items())
+
+
+def kept_deletes(store: str) -> Callable[[bytes], bool]:
+    """Return whether the tablet with a label must, by the topology that its node has saved."""
+    try:
+        saved = read_topology(Path(store).absolute().parent)
+    except msgspec.MsgspecError, StorageError:
+        return lambda label: True
+    return (lambda label: False) if saved is None else partial(keeps_deletes, saved.view())
