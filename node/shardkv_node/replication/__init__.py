@@ -9,7 +9,6 @@ REPLICATION.md has the design and the rules, and says how to change one.
     spilled_groups                   keeps large groups out of the memory of a small follower
     tablet_source, download, refill  send the whole tablet of a shard; fetch it; install it
     replication                      connects all of this to the node's event loop, store and topology
-    lease_setting                    turns read leases on and off
     follower_lag                     what each node that is behind has missed
     retention, log_holds             how much of the log is kept for other replicas, and for copies in progress
     consistency_check, copy_check    `cluster verify`; the check of the copies that stay when others are deleted
