@@ -7,8 +7,8 @@ from itertools import combinations
 import pytest
 
 from shardkv_node.writes.claims import index
+from shardkv_node.writes.claims.index import RangeIndex
 from shardkv_node.writes.claims.queue import Claim, ClaimQueue, Purpose
-from shardkv_node.writes.claims.ranges import RangeIndex
 from tests.cases import seeds
 
 KEYS = [bytes([letter]) for letter in b"abcdef"]

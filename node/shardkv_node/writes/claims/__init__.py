@@ -1,7 +1,7 @@
 """Claims on the keys of served shards: locks, barriers, reservations, and the plain requests that wait for them.
 
     queue   the claims on one shard, and the order in which they are granted; no I/O
-    index   finds claims by key, with the help of `ranges`
+    index   finds claims by key and range
     table   the queues of all shards, on the event loop
     in_doubt_locks
             lets partial scans skip keys whose commit is undecided
