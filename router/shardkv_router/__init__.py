@@ -1,6 +1,6 @@
 """The router program: sends the requests of clients to the nodes that own the shards, and combines the answers.
 
-    __main__, process, registration  start, register and drain
+    __main__, process                start, register and drain
     service                          passes each request to one of the next files
     new_keyspaces                    holds the requests for an unknown keyspace until the topology is current
     forwarding, client_request       reads and writes, until each row is answered
@@ -15,7 +15,7 @@
     isolation_detector               sends clients to other routers once this one has lost the cluster
     write_ids                        make the retry of a write safe if its client sent no id
     client_liveness                  when the writes of such a client are dropped, after it has disconnected
-    key_counts, cached_value, slow_requests, hot_keys, old_access_log
+    key_counts, cached_value, hot_keys, old_access_log
                                      figures for monitoring
     clients                          lists and disconnects the clients of all servers
     protocols                        Redis and JSON lines

@@ -8,7 +8,7 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.messages import Kind
 from shardkv_router import combining, forwarding
 from shardkv_router.combining import Combiner, is_plain
-from shardkv_router.slow_requests import explain
+from shardkv_router.process import explain
 from tests.router.small_requests import gets, send, sets
 from tests.router.world import Node, hold, problems_of, read, refuse, reply_ok, router_world
 from tests.worlds.waiting import async_until

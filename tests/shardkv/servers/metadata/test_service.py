@@ -28,7 +28,7 @@ from shardkv.servers.metadata.service import STORE_TIMEOUT_S, MetaService
 from shardkv.topology.documents import KeyspaceDocument, RouterDocument, encode_document
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaPut, MetaTxn, MetaTxnReply, MetaWatch, Op
-from shardkv_router.registration import register_router, sign_off_router
+from shardkv_router.process import register_router, sign_off_router
 from tests.shardkv.servers.metadata.world import Follower, meta_client, meta_world, node_document
 from tests.worlds.proxy import fault_proxy
 from tests.worlds.waiting import async_until
