@@ -12,7 +12,7 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
     open_ranges               keeps the ranges of lasting watches recorded, without writes
     retention_holds           keep changes for `backup follow` until it has stored them
     history_io, rate_limiter  how the maintenance scans and writes, and how much time it may take
-    copies, listing           the sizes of the histories, for their limit and for `cluster history`
+    history_sizes, listing    the sizes of the histories, for their limit and for `cluster history`
     invariants                checks a history against its rows, for the simulation
     span_set                  a union of key ranges
 

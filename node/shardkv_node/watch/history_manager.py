@@ -16,9 +16,9 @@ from shardkv_node.engine.writes.history import History, HistoryEffects
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
-from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
+from shardkv_node.watch.history_sizes import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.retention_holds import RetentionHolds

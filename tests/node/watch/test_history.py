@@ -23,8 +23,8 @@ from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.history import CHANGE_ROW_BYTES, History, HistoryWrite
 from shardkv_node.engine.writes.history_rows import RANGES_MAX, RecordedRanges
 from shardkv_node.engine.writes.write_request import WriteRequest
-from shardkv_node.watch.copies import counted_once
 from shardkv_node.watch.history_manager import fair_share
+from shardkv_node.watch.history_sizes import counted_once
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.shedding import shed
 from shardkv_node.watch.span_set import SpanSet

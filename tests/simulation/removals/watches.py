@@ -14,7 +14,7 @@ from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
 from shardkv_node.transactions.shards import Shards
-from shardkv_node.watch import copies, history_manager, reader
+from shardkv_node.watch import history_manager, history_sizes, reader
 from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
@@ -221,7 +221,7 @@ WATCH_REMOVALS = {
     "W34/narrow": (OPEN, UNWATCHED, (history_rows.RecordedRanges.keeping, "(may_share_open or", "(True or")),
     "W35/calls": (IDLE, NOT_FREE, (WatchPlan._wait_ms, "if group.renews", "if False")),
     "W35/renew": (OPEN, EXPIRED, (WatchCall._renew, "maintainer.record(self._request, now_ms)", "pass")),
-    "W36/node": (ONCE, TOO_MUCH, (copies.counted_once, "size * largest[chain] // totals[chain]", "size")),
+    "W36/node": (ONCE, TOO_MUCH, (history_sizes.counted_once, "size * largest[chain] // totals[chain]", "size")),
     "W36/merge": (
         ONCE,
         TOO_MUCH,
