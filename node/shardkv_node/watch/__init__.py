@@ -8,7 +8,7 @@ WATCH.md has the design and the rules, and says how to change one. The engine re
     history_manager, history_maintainer
                               the maintenance of all histories, and of one
     expiries, thinning        turn timers into events; take unneeded changes out of old change rows
-    shedding                  deletes the inherited change rows that belong to the other half of a split
+    pruning                   deletes the inherited change rows that belong to the other half of a split
     open_ranges               keeps the ranges of lasting watches recorded, without writes
     retention_holds           keep changes for `backup follow` until it has stored them
     history_io, rate_limiter  how the maintenance scans and writes, and how much time it may take

@@ -1,6 +1,6 @@
 """The maintenance of one shard's history, for as long as this node serves the shard.
 
-The maintainer adds, extends and ends ranges, reviews timers, and sheds, thins and trims change rows. It does all of it
+The maintainer adds, extends and ends ranges, reviews timers, and prunes, thins and trims change rows. It does all of it
 by `HistoryWrite` writes, which are replicated like any other, and decided only when they are sequenced. So a maintainer
 that is late, or whose write fails, does no harm.
 """
@@ -23,9 +23,9 @@ from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
 from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.listing import named_ranges
 from shardkv_node.watch.open_ranges import OpenRanges
+from shardkv_node.watch.pruning import Pruning
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.retention_holds import RetentionHolds
-from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.span_set import SpanSet
 from shardkv_node.watch.thinning import ThinningPass, ThinningPasses
 from shardkv_node.watch.waiting import Waiting
@@ -42,7 +42,7 @@ class HistoryMaintainer:
         io: HistoryIO,
         holds: RetentionHolds,
         open_ranges: OpenRanges,
-        shedding: Shedding,
+        pruning: Pruning,
         on_idle: Callable[[HistoryMaintainer], None],
     ) -> None:
         self.io, self.history = io, io.history
@@ -58,7 +58,7 @@ class HistoryMaintainer:
         self._wanted: dict[RangeName, None] = {}
         """The ranges for the next write, each with its `keep_ms`."""
         self.open_ranges = open_ranges
-        self.shedding = shedding
+        self.pruning = pruning
         self._holds = holds
         self._wanted_holds: dict[tuple[bytes, int], None] = {}
         """The readers whose holds are still to be written, with their `keep_ms`."""
@@ -212,9 +212,9 @@ class HistoryMaintainer:
         elif next_pass is not None and thins_ms <= now_ms:
             await self._wait_for_beat(next_pass.time_ms)
             await self._thin(next_pass)
-        elif not self._is_disk_full and self.shedding.is_due:
-            if await self.shedding.step(self._oldest_key):
-                self._start(self.shedding.free_files)
+        elif not self._is_disk_full and self.pruning.is_due:
+            if await self.pruning.step(self._oldest_key):
+                self._start(self.pruning.free_files)
         else:
             await self.io.sleep(min(ends_ms, trims_ms, thins_ms), self._changed)
 

@@ -20,9 +20,9 @@ from shardkv_node.watch.history_io import HistoryIO
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
 from shardkv_node.watch.history_sizes import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.open_ranges import OpenRanges
+from shardkv_node.watch.pruning import Pruning
 from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.retention_holds import RetentionHolds
-from shardkv_node.watch.shedding import Shedding
 
 CHECK_INTERVAL_S = 1.0
 IDLE_CHECK_INTERVAL_S = 5.0
@@ -75,9 +75,9 @@ class HistoryManager:
         self._recorder.recorded[history.tablet.number] = history
         io = HistoryIO(self._store, self._committer, self._limiter, history, self._disk)
         holds, open_ranges = RetentionHolds(history), OpenRanges(history)
-        shedding = Shedding(io, self._knows_skip_rows)
+        pruning = Pruning(io, self._knows_skip_rows)
         maintainer = self.by_tablet[history.tablet.number] = HistoryMaintainer(
-            io, holds, open_ranges, shedding, self._retire
+            io, holds, open_ranges, pruning, self._retire
         )
         maintainer.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:

@@ -111,6 +111,6 @@ class WatchService:
             "watches": len(self._calls),
             "history_bytes": sum(size.counted for size in self.histories.sizes.by_shard().values()),
             "shedding_history": [
-                each.history.shard for each in self.histories.by_tablet.values() if each.shedding.is_running
+                each.history.shard for each in self.histories.by_tablet.values() if each.pruning.is_running
             ],
         }

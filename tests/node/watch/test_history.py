@@ -25,8 +25,8 @@ from shardkv_node.engine.writes.history_rows import RANGES_MAX, RecordedRanges
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.watch.history_manager import fair_share
 from shardkv_node.watch.history_sizes import counted_once
+from shardkv_node.watch.pruning import prune
 from shardkv_node.watch.reader import HistoryReader
-from shardkv_node.watch.shedding import shed
 from shardkv_node.watch.span_set import SpanSet
 from tests.node.engine.store_driver import commit, commit_write, scan
 
@@ -153,7 +153,7 @@ def test_every_cursor_gets_its_own_changes_after_a_shard_has_shed_the_others(tmp
         parts += [WatchPart(b"m", None, position, None, after) for after in (None, *later)]
     expected, size, start = [*map(changes_after, parts)], history.head().size, stored.CHANGES
     while start is not None:
-        step = shed(history, store.scan_page([records], start, stored.change_key(6, 0, 0), limit=7))
+        step = prune(history, store.scan_page([records], start, stored.change_key(6, 0, 0), limit=7))
         keep_up(store, history, trim=step.deleted, rewrite=step.skip_rows, freed=(0, step.freed_bytes))
         start = step.following
     assert [*map(changes_after, parts)] == expected
@@ -181,12 +181,12 @@ def test_a_shard_that_has_shed_still_tells_a_follow_that_its_writes_were_undone(
     history = recording(store, 6, (b"m", None))
     keep_up(store, history)
     request = WatchRequest(b"", None, [], False, 10_000, 0, 0, reader=b"follow")
-    for _ in ("before it sheds", "after"):
+    for _ in ("before it prunes", "after"):
         with pytest.raises(CursorExpired) as expired:
             HistoryReader(store, history).follow(request, lost, history.position(), 1000)
         assert expired.value.detail.get(UNDONE)
         page = store.scan_page([history.tablet.records.number], stored.CHANGES, stored.change_key(6, 0, 0), limit=9)
-        step = shed(history, page)
+        step = prune(history, page)
         keep_up(store, history, trim=step.deleted, rewrite=step.skip_rows)
     store.close()
 

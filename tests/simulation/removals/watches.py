@@ -19,10 +19,10 @@ from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.history_maintainer import HistoryMaintainer
 from shardkv_node.watch.open_ranges import OpenRanges
+from shardkv_node.watch.pruning import Pruning
 from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.retention_holds import RetentionHolds
-from shardkv_node.watch.shedding import Shedding
 from shardkv_node.watch.thinning import ThinningPasses
 from shardkv_node.watch.waiting import Waiting
 from shardkv_router import watching
@@ -41,7 +41,7 @@ OPEN, UNWATCHED = "open_range_outlives_its_primary_and_ends_after_its_last_use",
 FOLLOWER = "follower_of_two_primaries_has_too_much_history"
 SECOND, STARTED_OVER = "second_follow_is_stopped", "started over"
 ONCE, TOO_MUCH = "halves_count_their_history_once", "counts for too much"
-SHED = "nearly_empty_half_sheds_the_history_and_is_merged_again"
+PRUNED = "nearly_empty_half_prunes_the_history_and_is_merged_again"
 TAIL = "watched_tail_moves_without_the_history_of_its_parent"
 
 _Update = history._Update
@@ -227,8 +227,8 @@ WATCH_REMOVALS = {
         TOO_MUCH,
         (history_rows._merged_head, "max(size, chains.get(shard, 0))", "size + chains.get(shard, 0)"),
     ),
-    "W37/shed": (SHED, "keeps the history", _returns(Shedding.is_due.fget, False)),
-    "W37/after": (SHED, EXPIRED, (reader._after_skip, "after = None  #", "pass  #")),
+    "W37/prune": (PRUNED, "keeps the history", _returns(Pruning.is_due.fget, False)),
+    "W37/after": (PRUNED, EXPIRED, (reader._after_skip, "after = None  #", "pass  #")),
     "W37/tokens": (
         "trimmed_half_is_merged_with_one_that_has_shed",
         NOT_EXPIRED,
@@ -240,7 +240,7 @@ WATCH_REMOVALS = {
         _returns(history_manager.HistoryManager._knows_skip_rows, True),
     ),
     "W37/tail": (TAIL, "has moved the history", _returns(balancer._shedding_shards, "set()")),
-    "W37/files": (TAIL, "has moved the history", (Shedding.free_files, "store.request_compaction(", "bool(")),
+    "W37/files": (TAIL, "has moved the history", (Pruning.free_files, "store.request_compaction(", "bool(")),
     "W30/trim": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         STARTED_OVER,

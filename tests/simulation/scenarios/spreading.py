@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from shardkv import Client, InvalidArgument, KeyspaceFull, Table
 from shardkv.control.shards.node_steps import parse_label
 from shardkv_node.engine.transfer.outgoing import Outgoing
-from shardkv_node.watch.shedding import Shedding
+from shardkv_node.watch.pruning import Pruning
 from tests.simulation.sites import Sites, new_keyspace
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads import spreading
@@ -165,11 +165,11 @@ def watched_tail_moves_without_the_history_of_its_parent():
         copied.append((parse_label(pin.manifest.label).shard, *sizes))
         return pin
 
-    async def slowly(shedding, key, step=Shedding.step):
+    async def slowly(shedding, key, step=Pruning.step):
         await asyncio.sleep(0.5)
         return await step(shedding, key)
 
-    Outgoing.pin_tablet, Shedding.step = noting, slowly
+    Outgoing.pin_tablet, Pruning.step = noting, slowly
     with Client(ROUTERS, keyspace="events", timeout=30) as db, db.watch(keep=600) as watch:
         rows, seen = {}, []
         for step in range(4):

@@ -318,7 +318,7 @@ def _shed_upper_half(**shape):
     return story, db, behind, inside
 
 
-def nearly_empty_half_sheds_the_history_and_is_merged_again():
+def nearly_empty_half_prunes_the_history_and_is_merged_again():
     story, db, behind, inside = _shed_upper_half()
     maintainers = story.cluster.machines["node-1"].process._watches.histories.by_tablet.values()
     expect(min(maintainer.size for maintainer in maintainers) < 2000, "A nearly empty half keeps the history.")

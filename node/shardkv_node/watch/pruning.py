@@ -29,12 +29,12 @@ from shardkv_node.engine.writes.history_rows import (
 from shardkv_node.watch.history_io import HistoryIO
 
 OWN_SHARE_MAX = 1 / 4
-"""A shard stops shedding once more than this share of the rows so far has its own changes."""
+"""A shard stops pruning once more than this share of the rows so far has its own changes."""
 POLL_INTERVAL_S = 0.05
 
 
 @dataclass(slots=True)
-class Shed:
+class PruneStep:
     """What to write for one page of one chain."""
 
     following: bytes | None
@@ -48,7 +48,7 @@ class Shed:
     """Size of the links that stay for their changes."""
 
 
-class Shedding:
+class Pruning:
     """One pass over the inherited rows of a shard in each period. `is_known`: whether all processes read skip rows."""
 
     def __init__(self, io: HistoryIO, is_known: Callable[[], bool]) -> None:
@@ -63,7 +63,7 @@ class Shedding:
 
     @property
     def is_running(self) -> bool:
-        """Whether a copy of the shard may still have rows that it is about to shed."""
+        """Whether a copy of the shard may still have rows that it is about to prune."""
         try:
             is_new = self._history.position() is None and not self._history.head().is_empty
             return self._frees_files or self.is_due or is_new
@@ -71,13 +71,13 @@ class Shedding:
             return False
 
     async def step(self, oldest_key: bytes) -> bool:
-        """Shed the links of one page. Returns whether `free_files` is due. Requires: `is_due`."""
+        """Prune the links of one page. Returns whether `free_files` is due. Requires: `is_due`."""
         history = self._history
         start, stop = max(self._key or CHANGES, oldest_key), change_key(history.shard, 0, 0)
-        step = await self._io.in_background(start, stop, partial(shed, history)) if start < stop else Shed(None)
+        step = await self._io.in_background(start, stop, partial(prune, history)) if start < stop else PruneStep(None)
         read_bytes, own_bytes = self._read_bytes + step.read_bytes, self._own_bytes + step.own_bytes
         if own_bytes > OWN_SHARE_MAX * read_bytes:
-            step = Shed(None)
+            step = PruneStep(None)
         if step.freed_bytes > 0:
             freed = 0, step.freed_bytes
             await self._io.write(trim=step.deleted, rewrite=step.skip_rows, freed=freed, freed_from=step.chain)
@@ -105,9 +105,9 @@ class Shedding:
             self._io.store.freezer.flush_soon()
 
 
-def shed(history: History, page: ScanPage) -> Shed:
+def prune(history: History, page: ScanPage) -> PruneStep:
     """Return the step for the first chain in a page of inherited change rows."""
-    step = Shed(page.frontier, parse_change_key(page.keys[0])[0] if page.keys else 0)
+    step = PruneStep(page.frontier, parse_change_key(page.keys[0])[0] if page.keys else 0)
     skips: dict[bytes, ChangeRow] = {}
     for key, row in zip(page.keys, page.values, strict=True):
         shard, version, writer = parse_change_key(key)
