@@ -9,12 +9,12 @@ from shardkv.transport.serving.admission.stages import Stage
 from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.sizes.service import SizeService
-from shardkv_node.watch.rate_limiter import Pace
+from shardkv_node.watch.rate_limiter import HistoryRateLimiter
 
 
 @pytest.mark.parametrize(("step_s", "rest_s"), [(0.01, 0), (0.3, 1.7), (60, 0)], ids=["short", "long", "paused"])
 async def test_the_scans_for_watches(step_s, rest_s, monkeypatch):
-    pace = Pace()
+    pace = HistoryRateLimiter()
     clock = Mock(return_value=0)
     pace._loop = Mock(time=clock)
     async with pace.step():

@@ -13,7 +13,7 @@ from shardkv.wire.transactions import CommitTime
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.state_files import NodeIdentity
-from shardkv_node.transactions.stored import CommitRecord, PartRows, Slots, StoredPart
+from shardkv_node.transactions.stored import CommitRecord, PrepareRecord, Slots, WriteSet
 from tests.node.transactions.make_golden import AFTER, CENTURY_S
 from tests.worlds.cluster import ClusterWorld
 
@@ -30,22 +30,22 @@ def test_the_part_the_record_and_the_identity_are_read(node):
     assert not file.replication_log
     with closing(Store.open(str(node / "store"), Options(workers=0), post=lambda call: None)) as store:
         slots = [Slots(store.tablets.find(number)) for number in store.tablets.labels]
-    [part] = [part for each in slots for part in each.parts.values()]
+    [part] = [part for each in slots for part in each.prepared.values()]
     [record] = [record for each in slots for record in each.records.values()]
     assert (record.attempt, record.tickets) == (part.attempt, [(b"m", part.ticket)])
     assert (part.home_key, part.shared, part.ranges) == (b"a-home", [b"m-read", b"r-found"], [(b"r-", b"r.")])
     assert part.expiring == [b"m-counter"]
     keys, ttls = [b"m-counter", b"m-deleted", b"m-expiring"], [KEEP_TTL, 0, CENTURY_S * 1000]
-    assert part.changes == PartRows(keys, bytes([PUT, DELETE, PUT]), [b"42", b"", b"new"], ttls)
+    assert part.changes == WriteSet(keys, bytes([PUT, DELETE, PUT]), [b"42", b"", b"new"], ttls)
 
 
 def test_the_times_that_0_5_0_has_added_are_read():
     """Never change these bytes: they are what nodes have stored."""
     part = bytes.fromhex("98 c40174 c40161 c40168 90 90 90 94 91c4016b c40101 91c40176 9164 cd03e8")
     record = bytes.fromhex("93 c40161 91 92c4016dc40174 92cd07d005")
-    rows = PartRows([b"k"], bytes([PUT]), [b"v"], [100])
-    expected = StoredPart(b"t", b"a", b"h", [], [], [], rows, prepared_ms=1000)
-    assert msgspec.msgpack.decode(part, type=StoredPart) == expected
+    rows = WriteSet([b"k"], bytes([PUT]), [b"v"], [100])
+    expected = PrepareRecord(b"t", b"a", b"h", [], [], [], rows, prepared_ms=1000)
+    assert msgspec.msgpack.decode(part, type=PrepareRecord) == expected
     time = CommitTime(clock_ms=2000, prepare_ms=5)
     assert msgspec.msgpack.decode(record, type=CommitRecord) == CommitRecord(b"a", [(b"m", b"t")], time=time)
 
@@ -53,8 +53,10 @@ def test_the_times_that_0_5_0_has_added_are_read():
 def test_the_notes_of_a_part_are_read():
     """Never change these bytes either."""
     part = bytes.fromhex("99 c40174 c40161 c40168 90 90 90 94 90 c400 90 90 cd03e8 91c4016e")
-    expected = StoredPart(b"t", b"a", b"h", [], [], [], PartRows([], b"", [], []), prepared_ms=1000, notes=[b"n"])
-    assert msgspec.msgpack.decode(part, type=StoredPart) == expected and msgspec.msgpack.encode(expected) == part
+    expected = PrepareRecord(
+        b"t", b"a", b"h", [], [], [], WriteSet([], b"", [], []), prepared_ms=1000, tombstones=[b"n"]
+    )
+    assert msgspec.msgpack.decode(part, type=PrepareRecord) == expected and msgspec.msgpack.encode(expected) == part
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ from shardkv.wire.watch import WatchPart, WatchRequest, check_watch
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.writes import history_rows as stored
 from shardkv_node.engine.writes.history import History, HistoryWrite
-from shardkv_node.watch.retention_holds import HOLDS_MAX, Holds
+from shardkv_node.watch.retention_holds import HOLDS_MAX, RetentionHolds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import paused_store
 from tests.node.engine.split_merge.tablets import DEEP
@@ -50,7 +50,7 @@ def test_overdue_holds_end_and_the_last_one_ends_the_recording(shard):
 
 def test_a_full_shard_gives_no_hold_to_a_new_reader(shard):
     history, keep_up = shard
-    holds = Holds(history)
+    holds = RetentionHolds(history)
     assert holds.are_for(request_of(b"new"))
     keep_up(hold=[(b"%d" % number, KEEP_MS, 100) for number in range(HOLDS_MAX)])
     assert holds.are_for(request_of(b"0")) and not holds.are_for(request_of(b"new"))

@@ -29,7 +29,7 @@ CONSTANTS = {
     f"{ENGINE}.tables.format": {"PARTITION_BLOCKS": 4},
     f"{ENGINE}.tables.reader": {"GROUP_BLOCKS": 2},
     f"{ENGINE}.tables.read_ahead": {"WINDOW_BYTES_MAX": 512},
-    f"{ENGINE}.tables.scan_places": {"KEPT_BYTES_MAX": 4000},
+    f"{ENGINE}.tables.block_cache": {"KEPT_BYTES_MAX": 4000},
     f"{ENGINE}.tables.row_cache": {"CACHED_KEYS": 8, "FORGOTTEN_KEYS": 8},
     f"{ENGINE}.tables.large_blocks": {"LARGE_BLOCK_BYTES": 300, "LEARNED_BYTES_MAX": 600},
     f"{ENGINE}.tablets.pages": {"REPEATED_BYTES_MAX": 200},
@@ -76,7 +76,7 @@ COMPANIONS = {
     "_GATHER_BYTES": (f"{ENGINE}.compaction.compactor", "STEP_CHECKS", 2),
     "LARGE_BLOCK_BYTES": (f"{ENGINE}.tables.large_rows", "VALUE_BYTES_MIN", 320),
     "LEARNED_BYTES_MAX": (f"{ENGINE}.tables.table_index", "AVOIDED_BLOCK_BYTES", 320),
-    "WINDOW_BYTES_MAX": (f"{ENGINE}.tables.scan_places", "CURSOR_BYTES_MAX", 2000),
+    "WINDOW_BYTES_MAX": (f"{ENGINE}.tables.block_cache", "CURSOR_BYTES_MAX", 2000),
     "GROUP_BLOCKS": (f"{ENGINE}.tables.block_cache", "TABLES_PER_CACHE_MIN", 0),
 }
 """Constants that shrink together with one of those. A draw of their own would shift the later ones."""
