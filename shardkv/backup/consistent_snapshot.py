@@ -71,7 +71,7 @@ class BarrierBudget:
 class PinnedNode:
     link: NodeLink
     shards: list[ShardDocument]
-    """The shards that are read through this link. In a mark: all that the node is the primary of."""
+    """The shards that are read through this link. In a restore point: all that the node is the primary of."""
     pinned: BackupPinned
 
 
@@ -103,12 +103,12 @@ class ConsistentSnapshot:
         return None if self.summary.age_ms is None else self.started - self.summary.age_ms / 1000
 
     def versions(self, keyspace: str) -> Versions:
-        """Requires: it is a mark."""
+        """Requires: it is a restore point."""
         view = self.topology.keyspaces[keyspace]
         ids = [shard.id for shard in view.shards]
         return Versions(view.partition, [shard.start for shard in view.shards], [self._last[id] for id in ids], ids)
 
-    # The marks of all keyspaces need these, so they are computed once (F16).
+    # The restore points of all keyspaces need these, so they are computed once (F16).
 
     @cached_property
     def _last(self) -> dict[int, int]:
@@ -187,19 +187,19 @@ def take_snapshot_patiently(
     budget: BarrierBudget,
     patience_s: float,
     *,
-    is_mark: bool = False,
+    is_restore_point: bool = False,
     followers: Followers | None = None,
     on_failure: Callable[[ShardKVError], object] = lambda error: None,
 ) -> ConsistentSnapshot:
     """Repeat `take_snapshot` as the budget allows, for up to `patience_s` after the first failure.
 
-    A backup outlasts any overload. A mark does not: `backup follow` reports that, and tries again.
+    A backup outlasts any overload. A restore point does not: `backup follow` reports that, and tries again.
     """
-    policy = outage_policy(patience_s, outlasts_overload=not is_mark)
+    policy = outage_policy(patience_s, outlasts_overload=not is_restore_point)
     time.sleep(min(budget.wait_s(), cluster.limit.left_s()))
     while True:
         try:
-            return take_snapshot(cluster, keyspaces, [budget], is_mark=is_mark, followers=followers)
+            return take_snapshot(cluster, keyspaces, [budget], is_restore_point=is_restore_point, followers=followers)
         except ShardKVError as error:
             if not policy.waits_for(error):
                 raise
@@ -223,13 +223,13 @@ def take_snapshot(
     keyspaces: Collection[str] | None,
     budgets: Sequence[BarrierBudget] = (),
     *,
-    is_mark: bool = False,
+    is_restore_point: bool = False,
     followers: Followers | None = None,
 ) -> ConsistentSnapshot:
     """Make one attempt. A node that does not answer fails it while connecting, before any write is held.
 
-    `keyspaces`: None for all. Each of the `budgets` pays for it. `is_mark`: pin nothing. `followers`: chooses the
-    shards that are not pinned on their primaries.
+    `keyspaces`: None for all. Each of the `budgets` pays for it. `is_restore_point`: pin nothing. `followers`: chooses
+    the shards that are not pinned on their primaries.
     """
     with ExitStack() as stack:
         topology, documents = cluster.view()
@@ -245,7 +245,7 @@ def take_snapshot(
         pins = {
             link: BackupPin(
                 [route_of(each.id, each.epoch) for each in shards],
-                is_mark,
+                is_restore_point,
                 int(1000 * hold_s),
                 [each.id for each in shards if each.id in on_followers],
                 checks_moment=topology.role.is_standby,

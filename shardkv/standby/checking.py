@@ -21,14 +21,14 @@ from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion import standby_role
 from shardkv.standby.promotion_records import impatient, location_of, siblings_in
 from shardkv.standby.results import StandbyCheck, StandbyProblem
-from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.source import LastPoints, StandbySource
 from shardkv.standby.switching import open_way_back, stopping_promotions, topology_of_source
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology.role import RoleDocument
 
 PROBE = f"{PROMOTED}/probe"
 SUBJECTS = ("role", "location", "data", "clocks", "nodes", "room", "way back", "source")
-MARK_POLL_S = 0.2
+POINT_POLL_S = 0.2
 _SEE_STATUS = "See `shardkv cluster status`."
 
 Problems = Iterator[tuple[str, str]]
@@ -86,12 +86,12 @@ class _Checks:
 
     def location(self, location: Location) -> Problems:
         source = StandbySource(self._impatient_cluster(), location, self._role.peer)
-        marks = source.last_marks()
-        if not marks.role.tag:
+        points = source.last_points()
+        if not points.role.tag:
             yield "Some processes of the source are too old to stop for a promotion.", "Upgrade them."
-        if marks.role.chosen is not None:
+        if points.role.chosen is not None:
             yield (
-                f"The source's `backup follow` stores only {', '.join(marks.role.chosen)}, and a switch needs all.",
+                f"The source's `backup follow` stores only {', '.join(points.role.chosen)}, and a switch needs all.",
                 "Start it without --keyspace.",
             )
         upstream = self._positions().upstream(self._own_id, self._role)
@@ -172,21 +172,21 @@ class _Checks:
     def way_back(self, location: Location) -> Problems:
         back = open_way_back(self._impatient_cluster(), location, self._own_id)
         self.warnings += back.objects.try_server()
-        marks = self._new_marks(back)
+        points = self._new_points(back)
         remedy = f"Run `shardkv backup follow {back.where} --every 1s` here."
-        if marks is None:
+        if points is None:
             yield f"{back.where} gets no new moments of this standby, which a switch needs.", remedy
-        elif missing := [name for name in saved_keyspaces(self._site.cluster.topology()) if name not in marks.ends]:
+        elif missing := [name for name in saved_keyspaces(self._site.cluster.topology()) if name not in points.ends]:
             yield f"{back.where} has no moment of keyspace {missing[0]!r} yet.", f"{remedy} Let it finish its backup."
 
-    def _new_marks(self, changes: StandbySource) -> LastMarks | None:
+    def _new_points(self, changes: StandbySource) -> LastPoints | None:
         """Wait for as long as the last moment says that the next one may take."""
-        first = changes.last_marks()
+        first = changes.last_points()
         end = time.monotonic() + min(first.stands_s, self._site.cluster.timeout_s)
         while time.monotonic() < end:
-            time.sleep(MARK_POLL_S)
-            if (marks := changes.last_marks()).ends != first.ends:
-                return marks
+            time.sleep(POINT_POLL_S)
+            if (points := changes.last_points()).ends != first.ends:
+                return points
         return None
 
     def source(self, source: SiteAccess) -> Problems:

@@ -1,4 +1,4 @@
-"""`KeyspaceCopy`: restores keyspaces of a standby at given marks, while the others keep applying their changes (Y1).
+"""`KeyspaceCopy`: restores keyspaces of a standby at given points, while the others keep applying their changes (Y1).
 
 The swap of a restore is atomic, so a keyspace is at a whole moment before and after it.
 """
@@ -30,13 +30,13 @@ def possible_replicas(site: SiteAccess, wanted: int) -> int:
 
 
 class KeyspaceCopy:
-    """`marks`: by keyspace. `job` returns the keyspaces that it has left out, as their marks cannot be restored."""
+    """`points`: by keyspace. `job` returns the keyspaces that it has left out, as their points cannot be restored."""
 
-    def __init__(self, writer: SoleWriter, source: StandbySource, marks: dict[str, str], replicas: int) -> None:
+    def __init__(self, writer: SoleWriter, source: StandbySource, points: dict[str, str], replicas: int) -> None:
         self._writer = writer
         self._location = source.location
         self._replicas = replicas
-        self.marks = marks
+        self.points = points
         self.expiries: dict[str, tuple[int, int]] = {}
         """By keyspace, once it is restored: as in its position."""
         self.reports: deque[Progress] = deque()
@@ -50,8 +50,8 @@ class KeyspaceCopy:
     def _run(self) -> list[str]:
         writer = self._writer
         cluster = dataclasses.replace(writer.cluster, on_progress=self._on_progress)
-        saved = saved_states(cluster, self._location, [*map(stored_as, self.marks.values())])
-        states = {name: _state_at(saved, name, mark) for name, mark in self.marks.items()}
+        saved = saved_states(cluster, self._location, [*map(stored_as, self.points.values())])
+        states = {name: _state_at(saved, name, point) for name, point in self.points.items()}
 
         def note_expiries(manifest: Manifest) -> None:
             for keyspace in manifest.keyspaces:
@@ -67,11 +67,11 @@ class KeyspaceCopy:
         return [name for name, state in states.items() if state is None]
 
 
-def _state_at(saved: SavedStates, keyspace: str, mark: str) -> KeyspaceState | None:
-    """A time alone might select the mark of another series or cluster."""
-    stored = stored_as(mark)
+def _state_at(saved: SavedStates, keyspace: str, point: str) -> KeyspaceState | None:
+    """A time alone might select the restore point of another series or cluster."""
+    stored = stored_as(point)
     for window in saved.windows:
-        if window.marks[0].series == stored.series and stored in window.marks:
+        if window.points[0].series == stored.series and stored in window.points:
             state = saved.in_window(window, keyspace, stored.taken_ms)
             if state is not None and state.moment is not None and state.moment.objects[-1] == stored:
                 return state

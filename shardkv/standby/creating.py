@@ -4,7 +4,7 @@ from contextlib import closing
 
 from shardkv.backup.consistent_snapshot import caches_of, saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.changes_format import RecordedRole
 from shardkv.backup.location.repository import Location
 from shardkv.control.state.keyspaces import DEFAULT_KEYSPACE
 from shardkv.errors import InvalidArgument
@@ -13,7 +13,7 @@ from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion import unconfirmed
 from shardkv.standby.promotion_records import withdraw_claim, withdraw_from
 from shardkv.standby.results import SiteChange
-from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.source import LastPoints, StandbySource
 from shardkv.standby.writer import SiteAccess, SoleWriter, displacing, new_keyspace_name
 from shardkv.topology import role_changes
 from shardkv.topology.promotion_lineage import is_taken_over
@@ -27,14 +27,14 @@ def create(
     topology = site.cluster.topology()
     seen, own_id = topology.role, cluster_id_of(topology)
     source = StandbySource(site.cluster, location, source_id)
-    marks = source.last_marks()
-    _check_source(source, marks, own_id)
+    points = source.last_points()
+    _check_source(source, points, own_id)
     if seen.is_standby and seen.peer == source.cluster_id and not replaces:
         return source.cluster_id
 
     def freeze(role: RoleDocument) -> RoleDocument:
         """`run` and `follow` change the role too, so each attempt repeats the checks."""
-        nonlocal marks
+        nonlocal points
         role_changes.check_same_time(role, seen)
         check = OverwriteCheck(site, source, role, own_id)
         check.check_no_circle()
@@ -42,8 +42,8 @@ def create(
             _check_empty(site)
         elif not accepts_no_writable:
             check.check_deletion()
-        marks = check.marks
-        has_all_users = _has_served(role) and own_id in marks.role.ancestors  # its successor got them
+        points = check.points
+        has_all_users = _has_served(role) and own_id in points.role.ancestors  # its successor got them
         users = sorted(topology.users) if has_all_users else role.users
         return role_changes.freeze_to_follow(role, source.cluster_id, source.where, new_keyspace_name(), users)
 
@@ -56,7 +56,7 @@ def create(
         except InvalidArgument:
             writer.change_role(lambda role: role_changes.cancel_freeze(role, before))
             raise
-        _withdraw(site, source, marks.role, before, own_id)
+        _withdraw(site, source, points.role, before, own_id)
         writer.drop_stagings()
         for name in _keyspaces(site):  # also the empty ones, whose readers would find keys missing
             writer.drop_keyspace(name)
@@ -69,16 +69,16 @@ def _has_served(role: RoleDocument) -> bool:
     return role.state in ("writable", "superseded") and not role.is_rehearsal
 
 
-def _check_source(source: StandbySource, marks: LastMarks, own_id: str) -> None:
+def _check_source(source: StandbySource, points: LastPoints, own_id: str) -> None:
     if source.cluster_id == own_id:
         hint = "Run this command on the other cluster."
         raise InvalidArgument(f"{source.where} has the changes of this very cluster.", hint=hint)
-    if marks.newest.role is None:
+    if points.newest.role is None:
         hint = "Upgrade it at the source, and start it again."
         raise InvalidArgument(f"A `backup follow` without standbys has written {source.where}.", hint=hint)
 
 
-def _withdraw(site: SiteAccess, source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
+def _withdraw(site: SiteAccess, source: StandbySource, theirs: RecordedRole, ours: RoleDocument, own_id: str) -> None:
     """A promotion stands if the new source continues it."""
     taken_over = theirs.taken_over if theirs.upstream is None else theirs.upstream.taken_over
     withdraw_from(source.objects, source.cluster_id, own_id, taken_over)

@@ -11,7 +11,7 @@ from shardkv.topology.view import Topology
 
 
 def defined_by(documents: dict[str, bytes] | None) -> Topology:
-    """Return the users and caches of a mark."""
+    """Return the users and caches of a restore point."""
     return Topology().with_entries(0, (documents or {}).items())
 
 

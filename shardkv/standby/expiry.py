@@ -60,7 +60,7 @@ def note_early_expiry(positions: Positions, clocks: dict[str, ClockReading], age
     for name, position in sorted(positions.keyspaces.items()):
         if not position.may_expire_after(positions.taken_ms):
             position.early_ms = 0
-        elif (reading := clocks.get(name)) is not None and position.mark:
+        elif (reading := clocks.get(name)) is not None and position.point:
             clock_ms = now_ms + reading.expiry_offset_ms
             of_source, of_wall = clock_ms - source_now_ms, reading.expiry_offset_ms - reading.wall_offset_ms
             if of_source > CLOCK_TOLERANCE_MS and position.may_expire_between(source_now_ms, clock_ms):

@@ -1,4 +1,4 @@
-"""Finds the marks that have arrived in a location that gets its objects late, and in any order (Y15).
+"""Finds the restore points that have arrived in a location that gets its objects late, and in any order (Y15).
 
 All functions raise StorageError.
 """
@@ -12,25 +12,25 @@ WINDOW_OBJECTS = 1000
 
 
 def last_arrived(objects: Objects, missing: Stored) -> Stored | None:
-    """Return the newest mark before a missing one. Earlier objects may be missing too."""
+    """Return the newest restore point before a missing one. Earlier objects may be missing too."""
     stop, size = missing.number, WINDOW_OBJECTS // 10
     while stop > 0:
         start = max(0, stop - size)
-        if marks := [each for each in _listed(objects, missing.series, range(start, stop)) if each.taken_ms]:
-            return marks[-1]
+        if points := [each for each in _listed(objects, missing.series, range(start, stop)) if each.taken_ms]:
+            return points[-1]
         stop, size = start, min(10 * size, 20 * WINDOW_OBJECTS)
     return None
 
 
 def last_whole(objects: Objects, start: Stored, last: Stored) -> Stored | None:
-    """Return the newest mark up to `last` that follows `start` without a gap. None: `prune` has deleted `start`."""
+    """Return the newest point up to `last` that follows `start` without a gap. None: `prune` has deleted `start`."""
     stop = min(last.number + 1, start.number + WINDOW_OBJECTS)
     listed = _listed(objects, start.series, range(start.number, stop))
     return _before_gap(listed) if start in listed else None
 
 
 def before_gap(objects: Objects, last: Stored) -> Stored | None:
-    """Return the newest mark before the first of the recent gaps up to `last`. None: there is no such gap or mark."""
+    """Return the newest point before the first of the recent gaps up to `last`. None: there is no such gap or point."""
     numbers = range(max(0, last.number - WINDOW_OBJECTS), last.number + 1)
     found = _before_gap(_listed(objects, last.series, numbers))
     return found if found is not None and found.number < last.number else None

@@ -2,34 +2,34 @@
 
 import time
 
-from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.changes_format import RecordedRole
 from shardkv.errors import InvalidArgument
-from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.source import LastPoints, StandbySource
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology.role import RoleDocument
 
-MARK_POLL_S = 0.2
-NEW_MARKS = 2
-"""The first new mark may be from before `follow` has read the record of a promotion."""
+POINT_POLL_S = 0.2
+NEW_POINTS = 2
+"""The first new restore point may be from before `follow` has read the record of a promotion."""
 _ANYWAY = "To delete this cluster's data anyway, pass --accept-no-writable-site."
 
 
 class OverwriteCheck:
-    """Each check raises InvalidArgument. `marks`: the newest ones that they have read."""
+    """Each check raises InvalidArgument. `points`: the newest ones that they have read."""
 
     def __init__(self, site: SiteAccess, source: StandbySource, ours: RoleDocument, own_id: str) -> None:
         self._site = site
         self._source = source
         self._ours = ours
         self._own_id = own_id
-        self.marks = source.last_marks()
+        self.points = source.last_points()
         self._are_fresh = False
         """Whether the source was seen to store them."""
 
     def check_no_circle(self) -> None:
-        """Each would delete the keyspaces that the other lacks. Old marks give no advice: roles change."""
+        """Each would delete the keyspaces that the other lacks. Old restore points give no advice: roles change."""
         if self._is_own_standby():
-            self._wait_for_fresh_marks(min(self.marks.stands_s, self._site.cluster.timeout_s))
+            self._wait_for_fresh_points(min(self.points.stands_s, self._site.cluster.timeout_s))
         if not self._is_own_standby():
             return
         hint = "Run this command on the other cluster. To exchange the roles, use `standby switch` there."
@@ -43,7 +43,7 @@ class OverwriteCheck:
         raise InvalidArgument(f"{self._source.where} has the changes of this cluster's own standby.", hint=hint)
 
     def _is_own_standby(self) -> bool:
-        theirs = self.marks.role
+        theirs = self.points.role
         further = [] if theirs.upstream is None else [each.cluster_id for each in theirs.upstream.origins]
         return self._own_id in (theirs.follows, *further)
 
@@ -61,8 +61,8 @@ class OverwriteCheck:
         self._check_no_own_rehearsal()
 
     def _check_followed_source(self) -> None:
-        """Require new marks of the other cluster. Old ones do not show if it has become a standby of this one."""
-        self._wait_for_fresh_marks(self._site.cluster.timeout_s)
+        """Require new points of the other cluster. Old ones do not show if it has become a standby of this one."""
+        self._wait_for_fresh_points(self._site.cluster.timeout_s)
         if not self._are_fresh:
             raise InvalidArgument(
                 f"This cluster takes writes, and `backup follow` stores them. But {self._source.where} gets no new "
@@ -71,12 +71,12 @@ class OverwriteCheck:
                 f"--timeout must be longer than its --every. {_ANYWAY}",
             )
         self.check_no_circle()
-        if self._own_id in self.marks.role.forebears:
+        if self._own_id in self.points.role.forebears:
             self._wait_for_writable_source("This cluster takes writes")
 
     def _check_no_own_rehearsal(self) -> None:
         """The command that ends a rehearsal must not delete its source, if it is typed at the wrong site."""
-        theirs, source = self.marks.role, self._source
+        theirs, source = self.points.role, self._source
         if self._own_id not in theirs.tested:
             return
         what = "a rehearsal" if theirs.is_rehearsal else "a cluster with the data of a rehearsal"
@@ -91,32 +91,32 @@ class OverwriteCheck:
         notice = f"Waiting for a new moment of cluster {self._source.cluster_id}, to see whether it takes writes."
         self._site.report(notice=notice)
 
-    def _wait_for_fresh_marks(self, seconds: float) -> None:
+    def _wait_for_fresh_points(self, seconds: float) -> None:
         if not self._are_fresh:
             self._report_wait()
-        first, end = _times_of(self.marks), time.monotonic() + seconds
+        first, end = _times_of(self.points), time.monotonic() + seconds
         while not self._are_fresh and time.monotonic() < end:
-            time.sleep(MARK_POLL_S)
-            self.marks = self._source.last_marks()
-            self._are_fresh = bool(_times_of(self.marks) - first)
+            time.sleep(POINT_POLL_S)
+            self.points = self._source.last_points()
+            self._are_fresh = bool(_times_of(self.points) - first)
 
     def _wait_for_writable_source(self, reason: str) -> None:
         """`reason`: why this cluster needs one."""
         source, promotion = self._source, self._ours.promotion
         self._report_wait()
         end = time.monotonic() + self._site.cluster.timeout_s
-        # Without a promotion of this cluster, a fresh mark of the writable site itself is enough.
-        is_shown = self._are_fresh and not self._ours.ancestors and self.marks.role.is_serving
-        new_marks = NEW_MARKS if is_shown else 0
-        while new_marks < NEW_MARKS and self.marks.role.state and time.monotonic() < end:
-            time.sleep(MARK_POLL_S)
-            earlier, self.marks = self.marks, source.last_marks()
-            new_marks += self.marks.taken_ms != earlier.taken_ms
-            if new_marks and promotion is not None and promotion.id in self.marks.role.settled:
-                new_marks = NEW_MARKS  # the record cannot stop it any more
-        self._are_fresh |= bool(new_marks)
-        theirs = self.marks.role
-        if new_marks >= NEW_MARKS and _has_writable_site(theirs):
+        # Without a promotion of this cluster, a fresh restore point of the writable site itself is enough.
+        is_shown = self._are_fresh and not self._ours.ancestors and self.points.role.is_serving
+        new_points = NEW_POINTS if is_shown else 0
+        while new_points < NEW_POINTS and self.points.role.state and time.monotonic() < end:
+            time.sleep(POINT_POLL_S)
+            earlier, self.points = self.points, source.last_points()
+            new_points += self.points.taken_ms != earlier.taken_ms
+            if new_points and promotion is not None and promotion.id in self.points.role.settled:
+                new_points = NEW_POINTS  # the record cannot stop it any more
+        self._are_fresh |= bool(new_points)
+        theirs = self.points.role
+        if new_points >= NEW_POINTS and _has_writable_site(theirs):
             return
         problem = f"cluster {source.cluster_id} takes no writes"
         hint = (
@@ -137,10 +137,10 @@ class OverwriteCheck:
         )
 
 
-def _has_writable_site(role: MarkedRole) -> bool:
+def _has_writable_site(role: RecordedRole) -> bool:
     """If the cluster is a standby itself, its first source counts."""
     return role.is_serving or (role.upstream is not None and role.upstream.state == "writable")
 
 
-def _times_of(marks: LastMarks) -> set[int]:
-    return {end.last_ms for end in marks.ends.values()}
+def _times_of(points: LastPoints) -> set[int]:
+    return {end.last_ms for end in points.ends.values()}

@@ -1,6 +1,7 @@
 """`PeerMonitor`: what `standby run` does while its cluster is no standby (Y7 and Y11).
 
-It reads the record of the ends in the other site's location, and fetches a mark only if the role there has changed.
+It reads the record of the ends in the other site's location, and fetches a restore point only if the role there has
+changed.
 """
 
 import time
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.following.promotion_watch import forget_withdrawn, heed, note_rival
 from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.location.changes_format import Mark, MarkedRole
+from shardkv.backup.location.changes_format import RecordedRole, RestorePoint
 from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
@@ -31,9 +32,9 @@ WRITABLE_MOMENTS = 3
 """A source stores a moment or two before it has read the record of a promotion."""
 TELL_INTERVAL_S = 10.0
 UPSTREAM_INTERVAL_S = 10.0
-"""How often it fetches a mark of a standby of a third site, whose source may change without its role."""
+"""How often it fetches a restore point of a standby of a third site, whose source may change without its role."""
 LATE_PAUSE_MAX_S = 10.0
-"""However long a mark has been missing, it may be that of a promotion."""
+"""However long a restore point has been missing, it may be that of a promotion."""
 LATE_WARNING_S = 60.0
 """A replicated bucket may lag for a while. If a role is missing for longer, the operator should know."""
 WARNINGS_KEPT = 4
@@ -41,7 +42,7 @@ WARNINGS_KEPT = 4
 
 @dataclass
 class _OtherSite:
-    role: MarkedRole
+    role: RecordedRole
     last_ms: frozenset[int]
     """The times of its ends."""
     data_ms: int
@@ -51,7 +52,7 @@ class _OtherSite:
     has_new_data: bool = False
     """Whether the time of its data has changed since the last read."""
     term: int = 0
-    """The term in the mark that has its role."""
+    """The term in the restore point that has its role."""
     series: frozenset[str] = frozenset()
     """The series of its ends at that time. A restore starts new ones, and raises its term."""
 
@@ -65,7 +66,7 @@ class PeerMonitor:
         self._source: StandbySource | None = None
         self._others: dict[str, _OtherSite] = {}
         self._warn_at: dict[str, float] = {}
-        """By cluster, while no mark with its newest role has arrived."""
+        """By cluster, while no restore point with its newest role has arrived."""
         self._records: dict[str, PromotionRecords] = {}
         self._tell_at = -inf
         self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
@@ -100,7 +101,7 @@ class PeerMonitor:
                 self._read_siblings(source, role, own_id, cluster_id)
 
     def _update(self, source: StandbySource, own_id: str, cluster_id: str, ends: list[SeriesEnd]) -> _OtherSite | None:
-        """None: no mark with its newest role has arrived."""
+        """None: no restore point with its newest role has arrived."""
         changes, last_ms = max(end.role_changes for end in ends), frozenset(end.last_ms for end in ends)
         other = self._others.get(cluster_id)
         now, data_ms = time.monotonic(), max(end.data_ms for end in ends)
@@ -112,30 +113,37 @@ class PeerMonitor:
         series = frozenset(end.stored.series for end in ends)
         if other is None or other.role.changes != changes or is_due or not (changes or series <= other.series):
             newest = sorted((end for end in ends if end.role_changes == changes), key=lambda end: -end.last_ms)
-            if (mark := self._fetch_role(source, newest)) is None:
+            if (point := self._fetch_role(source, newest)) is None:
                 return None
             other = self._others[cluster_id] = _OtherSite(
-                mark.role or MarkedRole(), last_ms, data_ms, now, int(other is not None), term=mark.term, series=series
+                point.role or RecordedRole(),
+                last_ms,
+                data_ms,
+                now,
+                int(other is not None),
+                term=point.term,
+                series=series,
             )
         other.new_moments += bool(last_ms - other.last_ms)
         other.has_new_data = data_ms != other.data_ms
         other.last_ms, other.data_ms = last_ms, data_ms
         return other
 
-    def _fetch_role(self, source: StandbySource, newest: list[SeriesEnd]) -> Mark | None:
-        """Return a mark with the newest role.
+    def _fetch_role(self, source: StandbySource, newest: list[SeriesEnd]) -> RestorePoint | None:
+        """Return a restore point with the newest role.
 
-        In a location that lags, the newest marks may never be there. An earlier one with the same role will do.
+        In a location that lags, the newest restore points may never be there. An earlier one with the same role will
+        do.
         """
         outdated = []
         try:
             for end in newest:
                 with suppress(MissingObject):
                     if (arrived := source.arrived(end, LATE_PAUSE_MAX_S)) is not None:
-                        mark = source.mark(arrived.name)
-                        role = mark.role or MarkedRole()
+                        point = source.point(arrived.name)
+                        role = point.role or RecordedRole()
                         if arrived == end or role.changes == end.role_changes:
-                            return mark
+                            return point
                         outdated.append(arrived.name)
             source.raise_damage(newest)
             return None
@@ -144,7 +152,7 @@ class PeerMonitor:
 
     def _note_missing_role(self, source: StandbySource, cluster_id: str, ends: list[SeriesEnd]) -> None:
         if max(ends, key=lambda end: number_of(end.stored.series)).cluster_id != cluster_id:
-            return  # another cluster uses the location now, and the marks of this one may have been pruned
+            return  # another cluster uses the location now, and the restore points of this one may have been pruned
         now = time.monotonic()
         if now >= self._warn_at.setdefault(cluster_id, now + LATE_WARNING_S):
             self._warn_at[cluster_id] = inf
@@ -155,7 +163,7 @@ class PeerMonitor:
             )
 
     def _heed_promotion(
-        self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: MarkedRole
+        self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: RecordedRole
     ) -> None:
         claim = theirs.promotion
         origin = None if claim is None else claim.origin(own_id)
@@ -169,7 +177,7 @@ class PeerMonitor:
             self.warn(warning)
 
     def _note_state(self, topology: Topology, cluster_id: str, other: _OtherSite) -> None:
-        """Only new marks count: the last ones of a lost site show it writable forever."""
+        """Only new restore points count: the last ones of a lost site show it writable forever."""
         role, own_id = topology.role, cluster_id_of(topology)
         theirs, known = other.role, [each for each in role.current_rivals if each.cluster_id == cluster_id]
         if other.new_moments < (WRITABLE_MOMENTS if theirs.is_serving else 1):

@@ -9,7 +9,7 @@ import msgspec
 
 from shardkv.backup.consistent_snapshot import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of, identity_of
-from shardkv.backup.location.changes_format import Identity, MarkedRole
+from shardkv.backup.location.changes_format import Identity, RecordedRole
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.promotion_lineage import Origin, Upstream
 from shardkv.topology.role import SUMMARY_ROW, EarlyExpiry, RoleDocument, StandbySummary
@@ -21,20 +21,20 @@ POSITIONS_ROW = b"{standby}positions"
 
 
 class KeyspacePosition(msgspec.Struct, omit_defaults=True):
-    """Marks are named by their objects in the location."""
+    """Restore points are named by their objects in the location."""
 
-    mark: str = ""
+    point: str = msgspec.field(default="", name="mark")
     """The moment that the keyspace has. Empty: none."""
     taken_ms: int = 0
-    """The last time at which the source was known to be as in that mark."""
+    """The last time at which the source was known to be as in that restore point."""
     identity: Identity = (0, 0)
     """The identity of the standby's keyspace. With another one, it was replaced or has lost data."""
     goal: str = ""
-    """The keyspace may have some of the changes up to this mark."""
+    """The keyspace may have some of the changes up to this restore point."""
     copy: str = ""
-    """A restore of this mark may replace it."""
+    """A restore of this restore point may replace it."""
     revision: int = 0
-    """The revision of the source's metadata at the mark that the keyspace has."""
+    """The revision of the source's metadata at the restore point that the keyspace has."""
     expiries: tuple[int, int] | None = None
     """The first and the last expiry that its keys may have. (0, 0): they have none. None: unknown."""
     early_ms: int = 0
@@ -42,7 +42,7 @@ class KeyspacePosition(msgspec.Struct, omit_defaults=True):
     replicas: int = 0
     """The number that it should have, if it was copied with fewer since nodes were down."""
     is_undone: bool = False
-    """Whether the source has lost changes of the series of `mark` (Y20). It outlasts a `prune` of that series."""
+    """Whether the source has lost changes of the series of `point` (Y20). It outlasts a `prune` of that series."""
 
     def may_expire_after(self, start_ms: int) -> bool:
         return self.expiries is None or self.expiries[1] > start_ms
@@ -65,8 +65,8 @@ class Positions(msgspec.Struct, omit_defaults=True):
     is_complete: bool = False
     """Whether it has had all keyspaces once."""
     source_ms: int = 0
-    """The time of the newest mark, which the next three fields are from."""
-    source_role: MarkedRole = MarkedRole()
+    """The time of the newest restore point, which the next three fields are from."""
+    source_role: RecordedRole = RecordedRole()
     existing: list[str] = []
     term: int = 0
     caches: list[str] = []
@@ -74,14 +74,14 @@ class Positions(msgspec.Struct, omit_defaults=True):
     dropped: dict[str, int] = {}
     """The series of deleted keyspaces, with their last times. They do not count for a new keyspace of that name."""
     revision: int = 0
-    """The revision of the source's metadata at the newest mark."""
+    """The revision of the source's metadata at the newest restore point."""
     early: EarlyExpiry | None = None
     is_held: bool = False
     """Whether it keeps its data, since its source is a standby that is rehearsing or has no complete copy."""
     paused_for: str = ""
     """Why it keeps its data until the operator decides (Y18). It is then held too."""
     starts: KnownStarts | None = None
-    """The starts of the source's nodes, as in the newest mark."""
+    """The starts of the source's nodes, as in the newest restore point."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:
@@ -131,7 +131,7 @@ class Positions(msgspec.Struct, omit_defaults=True):
         settled = {
             name
             for name, each in self.keyspaces.items()
-            if each.mark and not each.goal and each.identity == own_identity(topology, name)
+            if each.point and not each.goal and each.identity == own_identity(topology, name)
         }
         return [name for name in saved_keyspaces(topology) if name not in settled]
 

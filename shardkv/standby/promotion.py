@@ -29,7 +29,7 @@ from shardkv.standby.promotion_records import (
     write_records,
 )
 from shardkv.standby.results import Promotion
-from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.source import LastPoints, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
 from shardkv.topology import role_changes
 from shardkv.topology.promotion_lineage import PromotionClaim, Rival, Upstream
@@ -92,11 +92,11 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
         complete_positions(site, role)
     source = _open_source(site, location, role.peer)
     with _naming_the_other_way():
-        first_marks = source.last_marks()
+        first_points = source.last_points()
     site.cluster.limit.leaves("This cluster is still a standby.", _REPEAT)
     with advising_on_disk_space(site), taking_over(site, role, source, gap_s=GAP_WAIT_S) as applier:
         with _naming_the_other_way():  # first, so that a standby that cannot take over does not stop its source
-            marks = applier.catch_up(accepts_gaps=True)
+            points = applier.catch_up(accepts_gaps=True)
         positions = applier.positions
         if not positions.is_complete:
             raise InvalidArgument(f"{source.where} has no complete copy of the source.", hint="Repeat this later.")
@@ -110,12 +110,12 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
             claim = replace(claim, untold=recorded.untold)
             note_siblings(site, recorded.siblings, upstream.settled)
             with _naming_the_other_way():
-                marks = applier.catch_up(accepts_gaps=True)
+                points = applier.catch_up(accepts_gaps=True)
         warnings = [
-            *_source_warnings(source, first_marks, marks, is_rehearsal=is_rehearsal),
-            *applier.shortfalls(marks),
+            *_source_warnings(source, first_points, points, is_rehearsal=is_rehearsal),
+            *applier.shortfalls(points),
         ]
-        problems = [*applier.unapplied(marks), *_gaps(positions)]
+        problems = [*applier.unapplied(points), *_gaps(positions)]
         result = open_standby(applier.writer, positions, claim, is_rehearsal=is_rehearsal, age_s=applier.age_s())
     is_told = not (is_rehearsal or recorded.problems)
     warnings[:0] = _record_warnings(recorded, is_owed=applier.writer.role.promotion is not None)
@@ -186,7 +186,9 @@ def _record_warnings(recorded: PromotionRecordResult, *, is_owed: bool) -> Itera
         )
 
 
-def _source_warnings(source: StandbySource, first: LastMarks, last: LastMarks, *, is_rehearsal: bool) -> Iterator[str]:
+def _source_warnings(
+    source: StandbySource, first: LastPoints, last: LastPoints, *, is_rehearsal: bool
+) -> Iterator[str]:
     """The clocks are good enough for a warning."""
     age_s, moment = time.time() - last.taken_ms / 1000, format_time(last.taken_ms)
     is_recent = 0 <= age_s <= last.stands_s
@@ -268,7 +270,7 @@ def open_standby(
     warnings = [] if is_switch else [*_gaps(positions), *_early_expiry(writer, positions, age_s)]
     writer.drop_stagings()
     upstream = positions.upstream(own_id, role)
-    # After a loss, the source may have used terms that no mark shows.
+    # After a loss, the source may have used terms that no restore point shows.
     term = max(_opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP), claim.term if claim else 0)
     warnings += [_successor_warning(each) for each in topology.role.successors(upstream)]
     kind = {"is_rehearsal": is_rehearsal, "is_switch": is_switch}
@@ -308,7 +310,7 @@ def unconfirmed(site: SiteAccess) -> Iterator[str]:
 def _gaps(positions: Positions) -> Iterator[str]:
     for name in positions.existing:
         position = positions.keyspaces.get(name)
-        if position is None or not position.mark:
+        if position is None or not position.point:
             yield f"Keyspace {name!r} of the source is missing: the standby has no copy of it."
         elif position.taken_ms < positions.source_ms:
             times = format_time(position.taken_ms), format_time(positions.source_ms)

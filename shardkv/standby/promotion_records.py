@@ -37,7 +37,7 @@ def impatient(seconds: float = PATIENCE_S) -> OnProgress:
 
 
 def open_other(address: str, beside: Location | None) -> Objects:
-    """Open a location that a role or a mark names, with the key of `beside` if that fits. Raises LOCATION_ERRORS."""
+    """Open a location that a role or a point names, with the key of `beside` if that fits. Raises LOCATION_ERRORS."""
     if isinstance(beside, KeyedLocation):
         with suppress(InvalidArgument):
             return open_objects(KeyedLocation(address, beside.key, beside.key_file), impatient())
@@ -129,7 +129,7 @@ def write_pending_records(site: SiteAccess, topology: Topology, given: Location 
     if claim is None or not claim.untold:
         return PromotionRecordResult()
     promotion = claim.id
-    if not claim.stops:  # first, so that `run` and the marks continue if this fails
+    if not claim.stops:  # first, so that `run` and the restore points continue if this fails
         site.change_role(lambda now: role_changes.start_telling(now, promotion))
     result = write_records(own_id, claim, given, Upstream(ancestors=role.ancestors, taken_over=role.taken_over))
     note_siblings(site, result.siblings, role.settled)
@@ -161,7 +161,7 @@ def withdraw_from(objects: Objects, source: str, own_id: str, taken_over: dict[s
 def withdraw_claim(own_id: str, claim: PromotionClaim, own_locations: list[str], given: Location) -> list[str]:
     """Withdraw a promotion wherever an origin could find it, and return a warning for each place where that fails.
 
-    `own_locations`: those of this cluster, whose last marks may show the promotion for a long time.
+    `own_locations`: those of this cluster, whose last restore points may show the promotion for a long time.
     """
     warnings = []
     for origin in claim.origins:

@@ -23,7 +23,7 @@ class ReplicationLag:
         self._last: dict[str, tuple[int, int]] = {}
         """By series: the number and time of the latest end so far. A copy of a location may go back for a moment."""
         self._current_at: dict[str, list[tuple[int, float]]] = {}
-        """By series: the numbers of marks, each with a time at which it was still the state of its keyspace."""
+        """By series: the numbers of points, each with a time at which it was still the state of its keyspace."""
         self._keyspaces: dict[str, float | None] = {}
         self.data_at: float | None = None
         """A time at which the source had nothing that the standby lacks. None: unknown."""
@@ -44,26 +44,26 @@ class ReplicationLag:
         self._current_at = {series: times for series, times in self._current_at.items() if series in recorded}
         self._read_at = read_at
 
-    def current_at(self, mark: Stored) -> float | None:
-        """Return a time at which a keyspace had no change beyond this mark."""
-        times = self._current_at.get(mark.series, [])
-        count = bisect_right(times, mark.number, key=lambda each: each[0])
+    def current_at(self, point: Stored) -> float | None:
+        """Return a time at which a keyspace had no change beyond this restore point."""
+        times = self._current_at.get(point.series, [])
+        count = bisect_right(times, point.number, key=lambda each: each[0])
         return times[count - 1][1] if count else None
 
-    def note_positions(self, marks: Mapping[str, Stored | None], damaged: Collection[str]) -> None:
-        """`marks`: of all keyspaces that the standby should have; None: it has no copy. `damaged`: it has lost one."""
+    def note_positions(self, points: Mapping[str, Stored | None], damaged: Collection[str]) -> None:
+        """`points`: of all keyspaces that the standby should have; None: it has no copy. `damaged`: it has lost one."""
         before, self._keyspaces = self._keyspaces, {}
-        for name, mark in marks.items():
-            reached_at = None if mark is None else self.current_at(mark)
+        for name, point in points.items():
+            reached_at = None if point is None else self.current_at(point)
             # A keyspace that is new here did not exist at `data_at`.
             self._keyspaces[name] = before.get(name, self.data_at) if reached_at is None else reached_at
             if name in damaged:
                 self._keyspaces[name] = None
-            if mark is not None and reached_at is not None:
-                times = self._current_at[mark.series]
-                del times[: bisect_right(times, mark.number, key=lambda each: each[0]) - 1]
+            if point is not None and reached_at is not None:
+                times = self._current_at[point.series]
+                del times[: bisect_right(times, point.number, key=lambda each: each[0]) - 1]
         known = [at for at in self._keyspaces.values() if at is not None]
-        self.data_at = min(known) if known and len(known) == len(marks) else None
+        self.data_at = min(known) if known and len(known) == len(points) else None
 
     def forget(self) -> None:
         """The standby's data may have changed without this object."""

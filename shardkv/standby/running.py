@@ -134,7 +134,7 @@ class StandbyRun:
         elif role.writer != self._own_id:
             self._lag.forget()
         source = StandbySource(self._site.cluster, self._location, role.peer, self._lag)
-        source.last_marks()  # with a wrong location, it must not take the place of another applier
+        source.last_points()  # with a wrong location, it must not take the place of another applier
         with closing(SoleWriter(self._site, lambda now: start_applier(now, role, source.where))) as writer:
             self._own_id = writer.id
             try:
@@ -152,14 +152,14 @@ class StandbyRun:
             applier.writer.check()
             started = time.monotonic()
             try:
-                marks = applier.source.last_marks()
+                points = applier.source.last_points()
             except FINAL_ERRORS:
                 raise
             except (StorageError, InvalidArgument) as error:  # it has written nothing, so it can keep its id
                 self._fail(error)
                 continue
-            if marks != reached:
-                reached = marks if applier.advance(marks) else None
+            if points != reached:
+                reached = points if applier.advance(points) else None
             applier.check_clocks()
             self._failures = 0
             if applier.positions.paused_for:

@@ -1,4 +1,4 @@
-"""`StandbySource`: the marks and changes of one cluster in a location (Y1).
+"""`StandbySource`: the restore points and changes of one cluster in a location (Y1).
 
 While a standby keeps up, it reads the record of the ends and each new object once, and lists nothing.
 """
@@ -18,8 +18,8 @@ from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.changes_format import (
     Change,
     ChangesHeader,
-    Mark,
-    MarkedRole,
+    RecordedRole,
+    RestorePoint,
     Stored,
     decode_header,
     decode_object,
@@ -47,26 +47,26 @@ REACH_OBJECTS = 3000
 
 
 @dataclass(frozen=True)
-class LastMarks:
+class LastPoints:
     """What the record of the ends has of the source."""
 
     ends: dict[str, SeriesEnd]
     """By keyspace: that of its newest series. It also has deleted keyspaces."""
     newest_end: SeriesEnd
-    newest: Mark
-    """The mark with the latest list of keyspaces, users and role."""
+    newest: RestorePoint
+    """The restore point with the latest list of keyspaces, users and role."""
     taken_ms: int
     """The time of the latest data. 0: the source is a standby without a complete copy."""
     late: dict[str, int]
     """By keyspace: the time of a later moment, which has not arrived."""
     starts: KnownStarts | None = None
-    """The node starts of the newest mark."""
+    """The node starts of the newest restore point."""
     undone: frozenset[str] = frozenset()
     """The series whose changes the source has lost (F18). `ends` has none of them."""
 
     @property
-    def role(self) -> MarkedRole:
-        return self.newest.role or MarkedRole()
+    def role(self) -> RecordedRole:
+        return self.newest.role or RecordedRole()
 
     @property
     def stands_s(self) -> float:
@@ -133,8 +133,8 @@ class StandbySource:
         self._chains: dict[str, list[Stored]] = {}
         """By series: the newest result of `chain`."""
 
-    def last_marks(self) -> LastMarks:
-        """Return the newest marks that have arrived. Raises InvalidArgument if there is none of the source."""
+    def last_points(self) -> LastPoints:
+        """Return the newest restore points that have arrived. Raises InvalidArgument if there is none of the source."""
         read_at = time.monotonic()
         recorded = sorted(self.read_ends(), key=lambda end: (number_of(end.stored.series), end.last_ms))
         self.lag.note_ends(recorded, read_at)
@@ -151,12 +151,12 @@ class StandbySource:
         by_keyspace = {name: end for name, end in by_keyspace.items() if not end.is_undone}
         undone = frozenset(end.stored.series for end in recorded if end.is_undone)
         newest = self._newest(own)
-        existing = self.mark(newest.name).existing
+        existing = self.point(newest.name).existing
         current = [end for name, end in by_keyspace.items() if existing is None or name in existing] or [newest]
         late = {name: arrived[end].data_ms for name, end in by_keyspace.items() if arrived[end] != end}
         taken_ms = 0 if newest.source_ms == 0 else max(current, key=self._recency).data_ms
         starts = self.header(newest.name).starts
-        return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late, starts, undone)
+        return LastPoints(by_keyspace, newest, self.point(newest.name), taken_ms, late, starts, undone)
 
     def _of_last_history(self, ends: list[SeriesEnd]) -> list[SeriesEnd]:
         """Leave out the series from before the source was put back (Y20). Their revisions may be the higher ones.
@@ -174,7 +174,7 @@ class StandbySource:
         return recorded
 
     def arrived(self, end: SeriesEnd, pause_max_s: float = inf) -> SeriesEnd | None:
-        """Return an end, or the newest earlier mark if its object is missing, with the header read (Y15)."""
+        """Return an end, or the newest earlier restore point if its object is missing, with the header read (Y15)."""
         now, late = time.monotonic(), self._late.get(end.name)
         if late is not None:
             pause_s = min(max(LATE_POLL_MIN_S, LATE_POLL_SHARE * (now - late.since)), pause_max_s)
@@ -187,8 +187,8 @@ class StandbySource:
                 self._late.pop(end.name, None)
                 return end
             if stored := last_arrived(self.objects, end.stored):  # else `prune` has deleted a series that has ended
-                mark = self.mark(stored.name)
-                arrived = replace(end, name=stored.name, backup=mark.backup, quiet_ms=0, source_ms=mark.source_ms)
+                point = self.point(stored.name)
+                arrived = replace(end, name=stored.name, backup=point.backup, quiet_ms=0, source_ms=point.source_ms)
         except BackupDamage as error:  # that keyspace falls behind
             damage = "" if isinstance(error, MissingObject) else str(error)
         self._late[end.name] = _LateEnd(arrived, now if late is None else late.since, now, damage)
@@ -201,9 +201,9 @@ class StandbySource:
                 raise BackupDamage(late.damage)
 
     def _newest(self, ends: list[SeriesEnd]) -> SeriesEnd:
-        """Order marks by the revision of the metadata (Y12), unless 0.8.0 has written the record."""
+        """Order restore points by the revision of the metadata (Y12), unless 0.8.0 has written the record."""
         has_revisions = any(end.cluster_id for end in ends)
-        return max(ends, key=lambda end: (self.mark(end.name).revision * has_revisions, self._recency(end)))
+        return max(ends, key=lambda end: (self.point(end.name).revision * has_revisions, self._recency(end)))
 
     def _recency(self, end: SeriesEnd) -> tuple[float, int]:
         """An end that was seen to arrive is later than one that was there before, whatever their times say."""
@@ -216,7 +216,7 @@ class StandbySource:
         replaced = set()
         for cluster_id in clusters if len(clusters) > 1 else ():
             newest = self._newest([end for end in ends if self.header(end.name).cluster_id == cluster_id])
-            role = self.mark(newest.name).role or MarkedRole()
+            role = self.point(newest.name).role or RecordedRole()
             replaced |= {*role.ancestors, *(() if role.upstream is None else role.upstream.ancestors)} - {cluster_id}
         return (clusters - replaced).pop() if len(clusters - replaced) == 1 else ""
 
@@ -232,8 +232,8 @@ class StandbySource:
         return InvalidArgument(f"{self.where} has {found}.", hint=hint)
 
     def data_ms(self, name: str) -> int:
-        """Return the time of the data of a mark."""
-        source_ms = self.mark(name).source_ms
+        """Return the time of the data of a restore point."""
+        source_ms = self.point(name).source_ms
         return stored_as(name).taken_ms if source_ms is None else source_ms
 
     def header(self, name: str) -> ChangesHeader:
@@ -242,15 +242,15 @@ class StandbySource:
                 self._headers[name] = decode_header(self._chunks(name), name, self.where)[0]
         return self._headers[name]
 
-    def mark(self, name: str) -> Mark:
-        if (mark := self.header(name).mark) is None:
-            raise BackupDamage(f"{self.where}/{name} has no mark.")
-        return mark
+    def point(self, name: str) -> RestorePoint:
+        if (point := self.header(name).point) is None:
+            raise BackupDamage(f"{self.where}/{name} has no restore point.")
+        return point
 
-    def documents(self, mark: Mark) -> dict[str, bytes] | None:
-        """Return the users and caches of a mark. None: an earlier release has stored it."""
-        self._lasting.add(mark.documents_in)
-        return self.mark(mark.documents_in).documents if mark.documents_in else mark.documents
+    def documents(self, point: RestorePoint) -> dict[str, bytes] | None:
+        """Return the users and caches of a restore point. None: an earlier release has stored it."""
+        self._lasting.add(point.documents_in)
+        return self.point(point.documents_in).documents if point.documents_in else point.documents
 
     def _chunks(self, name: str) -> Iterator[bytes]:
         """The chunk with the header is copied several times, so it should be small."""
@@ -292,7 +292,7 @@ class StandbySource:
         return chain[::-1]
 
     def within_reach(self, last: Stored, first: int) -> Stored:
-        """Return this mark, or an earlier one if the chain from number `first` would take too much memory."""
+        """Return this restore point, or an earlier one if the chain from number `first` would take too much memory."""
         if last.number - first <= REACH_OBJECTS:
             return last
         listed = self._listed(last.series, range(first + REACH_OBJECTS // 2, first + REACH_OBJECTS))
@@ -325,9 +325,9 @@ class StandbySource:
         with self._noting_damage(stored.name):
             return decode_object(self._chunks(stored.name), stored.name, self.where, self._limits)
 
-    def end_round(self, marks: Iterable[str]) -> None:
-        """Free what it has read, except the headers of these marks and of the ends."""
-        self._headers = {name: self._headers[name] for name in self._headers.keys() & {*marks, *self._lasting}}
+    def end_round(self, points: Iterable[str]) -> None:
+        """Free what it has read, except the headers of these restore points and of the ends."""
+        self._headers = {name: self._headers[name] for name in self._headers.keys() & {*points, *self._lasting}}
         self._bodies = {}
         self._checked = {}
         self._body_bytes = 0

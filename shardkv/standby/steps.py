@@ -1,4 +1,4 @@
-"""`ApplierStep`: the changes that take a keyspace from one mark to a later one (Y3).
+"""`ApplierStep`: the changes that take a keyspace from one restore point to a later one (Y3).
 
 Invariant: a step can be repeated from its start, also with a later goal, whatever part of it was applied.
 """
@@ -18,7 +18,7 @@ from shardkv.standby.writer import SoleWriter
 from shardkv.topology.tokens import TOKENS_OF
 
 STEP_BYTES = 16 * MIB
-"""A step ends at the first mark beyond this size, so that snapshots and other keyspaces get their turn."""
+"""A step ends at the first restore point beyond this size, so that snapshots and other keyspaces get their turn."""
 OBJECT_COST_BYTES = STEP_BYTES // 1000
 WRITE_ROWS = 5000
 WRITE_BYTES = 8 * MIB
@@ -37,7 +37,7 @@ class ApplierStep:
     ) -> None:
         self._source = source
         self._keyspace = keyspace
-        self._start = start = stored_as(position.mark)
+        self._start = start = stored_as(position.point)
         self._objects: list[Stored] = []
         self.size = 0
         self.expiries = 0, 0
@@ -52,10 +52,10 @@ class ApplierStep:
                 break
         self.goal = self._objects[-1]
         source.fetch(self._objects, start.name)
-        self._drops = [drop for each in self._objects if each.taken_ms for drop in source.mark(each.name).drops]
+        self._drops = [drop for each in self._objects if each.taken_ms for drop in source.point(each.name).drops]
         self._ahead = [] if self._drops else ahead or []
         if ahead is None or self._drops:
-            first = min([source.mark(start.name).first, *(drop.first for drop in self._drops)])
+            first = min([source.point(start.name).first, *(drop.first for drop in self._drops)])
             earlier = source.chain(start, first)
             source.fetch(earlier, None)
             self._objects[:0] = earlier
@@ -64,12 +64,12 @@ class ApplierStep:
         """Return the changes beyond the goal that its objects have. None: they may be too many to keep."""
         for drop in self._drops:
             writer.drop_range(self._keyspace, drop.start, drop.stop)
-        mark = self._source.mark(self.goal.name)
-        ahead: list[Change] | None = [] if mark.first == self.goal.number else None
+        point = self._source.point(self.goal.name)
+        ahead: list[Change] | None = [] if point.first == self.goal.number else None
         due: dict[bytes, Change] = {}
         size = 0
         for changes in self._new_changes():
-            are_due = _are_in(mark.keyspaces[self._keyspace], changes)
+            are_due = _are_in(point.keyspaces[self._keyspace], changes)
             due.update(compress(zip(map(_key_of, changes), changes, strict=True), are_due))
             size += sum(map(len, filter(None, map(_value_of, changes))))
             if ahead is not None:
@@ -90,7 +90,7 @@ class ApplierStep:
         yield self._ahead
         for stored, changes in self._source.frames(self._objects):
             if stored.number <= self._start.number:
-                are_old = _are_in(self._source.mark(self._start.name).keyspaces[self._keyspace], changes)
+                are_old = _are_in(self._source.point(self._start.name).keyspaces[self._keyspace], changes)
                 pairs = zip(changes, are_old, strict=True)
                 changes = [each for each, is_old in pairs if not is_old or _is_cleared(self._drops, _key_of(each))]
             for drop in self._drops:

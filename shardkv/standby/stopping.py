@@ -61,7 +61,7 @@ def reopen(site: SiteAccess) -> Promotion:
 def _term_above_rivals(role: RoleDocument, own_term: int) -> int:
     """Return a term above those of the promotions that a cluster knows of (Y19). 0: there is none.
 
-    0.8.0 has not recorded the term of a promotion, but has taken it from this cluster's marks.
+    0.8.0 has not recorded the term of a promotion, but has taken it from this cluster's restore points.
     """
     terms = [each.term or term_above(own_term) for each in role.current_rivals]
     is_stopped_by_0_8_0 = role.state == "superseded" and role.peer and not terms

@@ -1,9 +1,12 @@
 """`standby switch`: a standby and its source exchange their roles, without a lost write or a copy (Y8).
 
-    1. Both roles announce it. A mark with each shows that both `follow` run, and they now store moments quickly.
-    2. The source is frozen. Once all its nodes know that, its role changes again: a mark with that has all its writes.
-    3. The standby applies those marks, and changes its role too: a mark with that has the data of both clusters.
-    4. The source becomes a standby at these marks.
+    1. Both roles announce it. A restore point with each shows that both `follow` run, and they now store moments
+       quickly.
+    2. The source is frozen. Once all its nodes know that, its role changes again: a restore point with that has all its
+       writes.
+    3. The standby applies those restore points, and changes its role too: a restore point with that has the data of
+       both clusters.
+    4. The source becomes a standby at these restore points.
     5. The standby takes writes. It leaves a record like a promotion, for a source that is put back to a snapshot.
 
 Invariant: at most one of them is writable. Before step 4, a failure or the timeout makes the source writable again.
@@ -43,7 +46,7 @@ from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_i
 from shardkv.standby.promotion import complete_positions, open_standby, standby_role, switch_claim
 from shardkv.standby.promotion_records import write_records
 from shardkv.standby.results import Promotion
-from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.source import LastPoints, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
 from shardkv.topology import role_changes
 from shardkv.topology.promotion_lineage import PromotionClaim, Upstream
@@ -78,7 +81,7 @@ def switch(
     forward = StandbySource(dataclasses.replace(standby.cluster, on_progress=limit.report), location, source_id)
     back = open_way_back(dataclasses.replace(source.cluster, on_progress=limit.report), way_back, own_id)
     for each in (forward, back):
-        each.last_marks()
+        each.last_points()
     with taking_over(standby, role, forward, gap_s=standby.cluster.timeout_s) as applier:
         applier.catch_up()
         _check_lossless(standby, source, applier.positions)
@@ -240,7 +243,7 @@ class _Switch:
         ours.site.report(notice="Waiting for a moment from `backup follow` at each site.")
         ours.change_role(role_changes.announce_switch)
         try:
-            _wait_for_marks(ours, back, back.last_marks)
+            _wait_for_points(ours, back, back.last_points)
             theirs = self._announce_at_source(seen)
         except BaseException:
             self._end_announcement()
@@ -248,15 +251,15 @@ class _Switch:
         with closing(theirs):
             try:
                 theirs.start()
-                _wait_for_marks(theirs, applier.source, applier.catch_up)
+                _wait_for_points(theirs, applier.source, applier.catch_up)
                 applier.catch_up()
                 ours.site.report(notice="Stopping the writes of the source.")
                 frozen_at = time.monotonic()
                 self._limit.start(lambda: self._reopen(theirs))
                 self._freeze(theirs)
-                _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)
+                _wait_for_points(theirs, applier.source, applier.catch_up, self._limit.check)
                 ours.change_role(role_changes.start_new_time)
-                self._give_positions(theirs, _wait_for_marks(ours, back, back.last_marks, self._limit.check))
+                self._give_positions(theirs, _wait_for_points(ours, back, back.last_points, self._limit.check))
                 self._limit.check()
             except BaseException as error:
                 self._thaw(theirs, error)
@@ -316,45 +319,45 @@ class _Switch:
         with suppress(ShardKVError):
             self._ours.change_role(role_changes.end_announcement)
 
-    def _give_positions(self, theirs: SoleWriter, marks: LastMarks) -> None:
+    def _give_positions(self, theirs: SoleWriter, points: LastPoints) -> None:
         topology = theirs.cluster.topology()
         positions = Positions(FORMAT, is_complete=True)
-        note_source(positions, marks)
-        users = defined_by(self._back.documents(marks.newest)).users
+        note_source(positions, points)
+        users = defined_by(self._back.documents(points.newest)).users
         copied = {name: users.get(name) for name in self._ours.role.users}
         if positions.existing != saved_keyspaces(topology) or copied != dict(topology.users):
             raise ShardUnavailable("The keyspaces or users of the source have changed.", hint="Repeat the switch.")
         for name in positions.existing:
-            end = marks.ends[name]
+            end = points.ends[name]
             positions.keyspaces[name] = KeyspacePosition(
                 end.name,
                 end.data_ms,
                 own_identity(topology, name),
-                revision=self._back.mark(end.name).revision,
+                revision=self._back.point(end.name).revision,
                 expiries=self._applier.positions.keyspaces[name].expiries,
             )
         theirs.write_positions(positions.rows(topology))
 
 
-def _wait_for_marks(
+def _wait_for_points(
     writer: SoleWriter,
     changes: StandbySource,
-    read: Callable[[], LastMarks],
+    read: Callable[[], LastPoints],
     check_limit: Callable[[str], None] = lambda cause: None,
-) -> LastMarks:
-    """Return marks of all keyspaces whose barriers were taken after the writer's last change of the role."""
+) -> LastPoints:
+    """Return restore points of all keyspaces whose barriers were taken after the writer's last change of the role."""
 
     def is_new(name: str) -> bool:
-        role = changes.mark(marks.ends[name].name).role if name in marks.ends else None
+        role = changes.point(points.ends[name].name).role if name in points.ends else None
         return role is not None and role.changes >= writer.role.changes
 
     names = saved_keyspaces(writer.cluster.topology())
     end = time.monotonic() + writer.cluster.timeout_s
     while True:
         is_late = time.monotonic() > end
-        marks = read()
+        points = read()
         if not (behind := [name for name in names if not is_new(name)]):
-            return marks
+            return points
         problem = f"{changes.where} gets no new moment of keyspace {behind[0]!r}."
         check_limit(problem)
         if is_late:

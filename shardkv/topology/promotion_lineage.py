@@ -1,6 +1,6 @@
 """What a cluster stores about promotions and other sites (Y7 and Y11 of shardkv/standby/STANDBY.md).
 
-These are parts of its role and of its marks, and so stored formats: a new field needs a default.
+These are parts of its role and of its restore points, and so stored formats: a new field needs a default.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where it stores its changes. Empty: unknown."""
     changes: int = 0
     tag: bytes = b""
-    """`changes` and `tag` are from the role in its last known mark. A source of 0.8.0 judges a record by them."""
+    """`changes` and `tag` are from the role in its last known point. A source of 0.8.0 judges a record by them."""
 
 
 class Upstream(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -52,7 +52,7 @@ class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     is_dismissed: bool = False
     """Whether the operator wants no more warnings about `untold` and `unseen`."""
     unseen: list[str] = []
-    """The first source, until a new mark has shown it read-only."""
+    """The first source, until a new restore point has shown it read-only."""
     is_switch: bool = False
     """Whether its source has become its standby. The record then stops only a source that is put back."""
     shown_in: list[str] = []
@@ -75,7 +75,7 @@ SIBLING = "sibling"
 IGNORED = "ignored"
 """The rival's promotion names this cluster, but the rule of 0.8.0 applies, and ignores it."""
 SEEN = "seen"
-"""The rival's marks have shown it writable."""
+"""The rival's restore points have shown it writable."""
 
 
 class Rival(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -89,7 +89,7 @@ class Rival(msgspec.Struct, frozen=True, omit_defaults=True):
     term: int = 0
     """The term of its promotion. 0: it was made by 0.8.0."""
     is_writable: bool = True
-    """False once its marks have shown it read-only."""
+    """False once its restore points have shown it read-only."""
     is_dismissed: bool = False
 
     @property

@@ -45,7 +45,7 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """The locations in which `backup follow` has stored this cluster as a standby, or since its promotion."""
     is_switching: bool = False
     since: int = 0
-    """The `changes` from which its marks count. By the rule of 0.8.0, a standby that has seen only earlier ones cannot
+    """The `changes` from which its points count. By the rule of 0.8.0, a standby that has seen only earlier ones cannot
     supersede it."""
     term_min: int = 0
     """The term with which it last took over from another cluster."""
@@ -104,7 +104,7 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def promotion_locations(self) -> list[str]:
-        """The cluster's own locations whose marks may show its promotion."""
+        """The cluster's own locations whose restore points may show its promotion."""
         return [] if self.promotion is None else [*dict.fromkeys([*self.promotion.shown_in, *self.followed_into])]
 
     def successors(self, upstream: Upstream) -> list[Rival]:

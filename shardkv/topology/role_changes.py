@@ -148,7 +148,7 @@ def open_for_writes(
         settled=upstream.settled[-SETTLED_KEPT:],
         tested=upstream.tested,
     )
-    # After a switch, the other site must be able to supersede it even before its next mark.
+    # After a switch, the other site must be able to supersede it even before its next restore point.
     return opened if is_switch else opened.with_new_since()
 
 
@@ -195,7 +195,7 @@ def end_announcement(role: RoleDocument) -> RoleDocument:
 
 
 def start_new_time(role: RoleDocument) -> RoleDocument:
-    """Change the role once the standby has all writes. A mark with this change has the data of both clusters."""
+    """Change the role once the standby has all writes. A point with this change has the data of both clusters."""
     _require(role.is_standby and role.is_switching)
     return role.with_new_since()
 
@@ -220,7 +220,7 @@ def freeze_for_switch(role: RoleDocument) -> RoleDocument:
 
 
 def confirm_freeze(role: RoleDocument) -> RoleDocument:
-    """Store the role again, once all nodes know it. A mark with this change has all writes."""
+    """Store the role again, once all nodes know it. A restore point with this change has all writes."""
     _require(role.state == "frozen" and role.is_switching)
     return role
 

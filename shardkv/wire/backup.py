@@ -14,7 +14,7 @@ DUMP = "dump"
 class BackupPin(Message):
     routes: IntColumn
     is_mark: bool = False
-    """Pin nothing: only the versions are wanted."""
+    """Whether this is for a restore point. Pin nothing: only the versions are wanted."""
     hold_ms: Natural = 0
     """For how long the node may hold its writes; see barrier_timeouts.py."""
     on_followers: IntColumn = []

@@ -76,7 +76,9 @@ def test_a_promotion_by_the_last_release_stops_a_new_source_and_a_switch_returns
         run_old(west, "standby", "promote")
         until(lambda: not takes_writes(east), timeout_s=WAIT_S)
         create = old_command(east, "standby", "create", west.location, "--replace", "--yes")
-        until(lambda: not subprocess.call(create, cwd=east.directory), timeout_s=WAIT_S)  # once west's marks show it
+        until(
+            lambda: not subprocess.call(create, cwd=east.directory), timeout_s=WAIT_S
+        )  # once west's restore points show it
         with running_old(east, "standby", "run", west.location):
             until(lambda: east.admin.status().site.taken_ms, timeout_s=WAIT_S)
         east.admin.switch_standby(west.admin)

@@ -3,8 +3,8 @@
 A backup has no hidden rows. It needs none: under the barrier, every transaction is applied in all its shards or in
 none.
 
-Invariants: nothing can be read from a primary whose barrier was not confirmed. No row or mark leaves the node while a
-power loss could still take it back.
+Invariants: nothing can be read from a primary whose barrier was not confirmed. No row or restore point leaves the node
+while a power loss could still take it back.
 """
 
 import asyncio

@@ -1,10 +1,11 @@
 """`ChangeBuffer`: the events that a series has read, without those that no moment can restore. Pure.
 
-Only marks can be restored, so of the changes to a key between two of them, only the last one counts. And a restored key
-expires at its original time, so a value that has already expired, such as the message of a topic, can never come back.
+Only restore points can be restored, so of the changes to a key between two of them, only the last one counts. And a
+restored key expires at its original time, so a value that has already expired, such as the message of a topic, can
+never come back.
 
-Invariant: for each key, it has the last change up to the next mark, and the last change of all. That is enough,
-because the mark after that is taken later than any of these events was read.
+Invariant: for each key, it has the last change up to the next restore point, and the last change of all. That is
+enough, because the restore point after that is taken later than any of these events was read.
 """
 
 from collections.abc import Iterable, Iterator
@@ -20,16 +21,16 @@ class ChangeBuffer:
         self.size = 0
         """About the bytes that it takes in memory."""
         self._last: dict[bytes, Change] = {}
-        self._at_mark: list[Change] = []
-        """The changes that a mark needs, although their keys have later ones."""
+        self._at_point: list[Change] = []
+        """The changes that a restore point needs, although their keys have later ones."""
 
     def __iter__(self) -> Iterator[Change]:
         """The changes of a key come in the order of their versions."""
-        return chain(self._at_mark, self._last.values())
+        return chain(self._at_point, self._last.values())
 
-    def add(self, events: Iterable[wire.Change], marked: Versions) -> None:
-        """`marked`: the next mark."""
-        last, token_of = self._last, TOKEN_OF[marked.partition]
+    def add(self, events: Iterable[wire.Change], point_versions: Versions) -> None:
+        """`marked`: the next restore point."""
+        last, token_of = self._last, TOKEN_OF[point_versions.partition]
         for version, key, kind, expiry_ms, value in events:
             earlier = last.get(key)
             if kind == wire.EXPIRE:  # the node's word, which holds whatever the clock of this machine says
@@ -38,8 +39,8 @@ class ChangeBuffer:
                     self.size -= len(earlier[3] or b"")
                 continue
             if earlier is not None:
-                if earlier[0] <= marked.at(token_of(key)) < version:
-                    self._at_mark.append(earlier)
+                if earlier[0] <= point_versions.at(token_of(key)) < version:
+                    self._at_point.append(earlier)
                 else:
                     self.size -= _size_of(earlier)
             last[key] = change = (version, key, expiry_ms, value) if kind == wire.PUT else (version, key, 0, None)

@@ -1,4 +1,4 @@
-"""Joins the drops of single shards, which a watch reports, into the drops of a mark (F14). Pure.
+"""Joins the drops of single shards, which a watch reports, into the drops of a restore point (F14). Pure.
 
 A drop takes no version, so versions cannot tell whether it came before a barrier. The ids of shards can: it replaces
 each shard by a child with a higher one.
@@ -14,11 +14,11 @@ from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import KeyRange, Partition
 
 
-def drops_up_to(marked: Versions, parts: Iterable[ShardDrop]) -> dict[KeyRange, list[ShardDrop]]:
+def drops_up_to(point_versions: Versions, parts: Iterable[ShardDrop]) -> dict[KeyRange, list[ShardDrop]]:
     """Return by range the parts that came before a barrier. Raises ShardUnavailable if that is unknown for one."""
     by_range = defaultdict[KeyRange, list[ShardDrop]](list)
     for part in parts:
-        shard = marked.shard_at(part.low)
+        shard = point_versions.shard_at(part.low)
         if shard >= part.child:
             by_range[part.start, part.stop].append(part)
         elif shard > part.parent:  # it was replaced again before it had a history of its own

@@ -79,8 +79,8 @@ class BackupIndex:
     def refresh(self, revision: int, *, awaits_backup: bool) -> None:
         """List the backups, if there is reason to expect a new one, or the last listing is old.
 
-        `revision`: that of the metadata. It rises when a backup of all keyspaces has finished, so the marks name that
-        backup before a `prune` deletes the previous one.
+        `revision`: that of the metadata. It rises when a backup of all keyspaces has finished, so the restore points
+        name that backup before a `prune` deletes the previous one.
         """
         if revision == self._revision and not awaits_backup and time.monotonic() < self._due_at:
             return
@@ -92,7 +92,7 @@ class BackupIndex:
         found = filter(None, map(RECORD_NAME.fullmatch, self._objects.sizes(RECORDS)))
         records = {(record["id"], record["kind"]) for record in found}
         complete = {id for id, kind in records if kind == COMPLETE}
-        # `create` may have ended before its record. `prune` keeps that backup, and only the marks that name it.
+        # `create` may have ended before its record. `prune` keeps that backup, and only the points that name it.
         complete |= {id for id, kind in sorted(records) if kind == OPEN and id not in complete and self._is_written(id)}
         complete -= {id for id, kind in records if kind == DELETING}
         self.complete = sorted(complete, key=lambda id: (number_of(id), id))
@@ -123,7 +123,7 @@ class BackupIndex:
         return kinship(self._starts.get(id), writer.starts) != "forked"
 
     def newest_before(self, writer: SeriesWriter) -> str:
-        """Return the backup that the marks of a series with all rows name until then. Empty: there is none."""
+        """Return the backup that the restore points of a series with all rows name until then. Empty: there is none."""
         for id in reversed(self.complete):
             if (
                 not is_during(writer.last.series, id)
@@ -293,7 +293,7 @@ def back_up_series(
 
 
 def _try_barrier(cluster: Cluster, keyspace: str, budget: BarrierBudget) -> None:
-    take_snapshot_patiently(cluster, [keyspace], budget, min(LATE_S, cluster.timeout_s), is_mark=True).close()
+    take_snapshot_patiently(cluster, [keyspace], budget, min(LATE_S, cluster.timeout_s), is_restore_point=True).close()
 
 
 def _problems_of(attempt: Callable[[str], None], keyspaces: list[str]) -> dict[str, str]:
@@ -319,7 +319,7 @@ class Checked:
 
 
 def check_series(objects: Objects, writers: list[SeriesWriter]) -> Checked:
-    """Find the series whose next mark could not be restored. Their writers may continue in the meantime."""
+    """Find the series whose next restore point could not be restored. Their writers may continue in the meantime."""
 
     def broken_among(suspects: list[SeriesWriter]) -> list[SeriesWriter]:
         lasts = [writer.last for writer in suspects]  # a listing may have any subset of the later objects

@@ -19,8 +19,8 @@ from shardkv.backup.following.retention_holds import READER_BYTES, Predecessor, 
 from shardkv.backup.location.changes_format import (
     ChangesHeader,
     Identity,
-    Mark,
-    MarkedRole,
+    RecordedRole,
+    RestorePoint,
     ShardDrop,
     Stored,
     Versions,
@@ -45,7 +45,7 @@ lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.watch import Watch
 
 LATE_S = 5.0
-"""A mark stands for the time until the next one is this late, or two intervals if that is more."""
+"""A restore point stands for the time until the next one is this late, or two intervals if that is more."""
 OBJECT_BYTES = 16 * MIB
 POLL_S = 0.1
 
@@ -79,12 +79,12 @@ class WriterContext:
     def keep_ms(self) -> int:
         return round(1000 * self.keep_s)
 
-    def role_in(self, snapshot: ConsistentSnapshot) -> MarkedRole:
+    def role_in(self, snapshot: ConsistentSnapshot) -> RecordedRole:
         role = snapshot.topology.role
         upstream = None
         if snapshot.summary is not None:
             upstream = snapshot.summary.upstream or Upstream([Origin(role.peer, role.location)])
-        return MarkedRole(
+        return RecordedRole(
             role.changes,
             role.ancestors,
             follows=role.peer if role.is_standby else "",
@@ -104,7 +104,7 @@ class WriterContext:
 
 
 def _source_ms(snapshot: ConsistentSnapshot) -> int | None:
-    """Return the `source_ms` of a mark. A cluster that is deleting its data to become a standby has no copy either."""
+    """Return the `source_ms` of a point. A cluster that is deleting its data to become a standby has no copy either."""
     role = snapshot.topology.role
     if snapshot.summary is not None:
         return snapshot.summary.taken_ms
@@ -154,7 +154,7 @@ class SeriesWriter:
         self._cursor = self._first_cursor()
         self._stored_cursor = ""
         self._buffer = ChangeBuffer()
-        self._mark: Mark | None = None
+        self._point: RestorePoint | None = None
         """The last one stored. `_quiet_ms` is the last time at which a snapshot has found its versions."""
         self._quiet_ms = 0
         self._end: SeriesEnd | None = None
@@ -165,7 +165,7 @@ class SeriesWriter:
         """All three as in the next header."""
         self._documents: tuple[str, dict[str, bytes]] | None = None
         self._documents_in = ""
-        """The last documents that it has stored, with the backup of their mark; and their object."""
+        """The last documents that it has stored, with the backup of their restore point; and their object."""
 
     def _first_cursor(self, *, lists_rows: bool = False) -> str:
         """Return the cursor of a watch of all keys that has not started."""
@@ -195,7 +195,7 @@ class SeriesWriter:
         self.untagged_reader = cursor.reader if len(cursor.reader) == READER_BYTES else b""
         self.reader = tagged(cursor.reader or self.reader, self._context.tag)  # 0.4.0 has stored none
         self._cursor = encode_cursor(replace(cursor, reader=self.reader))
-        self._mark = header.mark
+        self._point = header.point
         self._quiet_ms = quiet_ms
         self.has_all_rows = header.has_all_rows
         self._note_drops(header)
@@ -203,7 +203,7 @@ class SeriesWriter:
     def _note_drops(self, header: ChangesHeader) -> None:
         """`header`: that of the last object."""
         self._open_drops = [*header.open_drops]
-        self._last_drops = self.last.number if header.mark and header.mark.drops else header.last_drops
+        self._last_drops = self.last.number if header.point and header.point.drops else header.last_drops
 
     def watch(self) -> Watch[bytes, bytes]:
         """Return the watch, after starting it if necessary."""
@@ -217,13 +217,13 @@ class SeriesWriter:
     def try_to_read_rows(self) -> None:
         """Start the watch with the existing rows, if they fit into one object. It then needs no backup (F12)."""
         self._cursor = self._first_cursor(lists_rows=True)
-        no_mark = Versions("hash", [0], [0])
+        no_point = Versions("hash", [0], [0])
         with suppress(ShardKVError):
             watch = self.watch()
             watch.catch_up()
             end = time.monotonic() + self._context.timeout_s
             while not watch.is_caught_up and self._buffer.size < OBJECT_BYTES and time.monotonic() < end:
-                self._read(watch, no_mark)
+                self._read(watch, no_point)
             self.has_all_rows = watch.is_caught_up
         if not self.has_all_rows:
             self._close_watch(self._first_cursor())
@@ -265,18 +265,18 @@ class SeriesWriter:
                 self._end = None  # an idle keyspace needs the new proof too
 
     def store_changes(self, snapshot: ConsistentSnapshot) -> None:
-        """Store the changes up to a snapshot, but no mark: there is no backup to build on yet (F12)."""
+        """Store the changes up to a snapshot, but no restore point: there is no backup to build on yet (F12)."""
         self.check_identity(snapshot.topology)
         self._catch_up(snapshot.versions(self.keyspace))
         if self.watch().cursor != self._stored_cursor:
             self._store(None)
 
     def store_moment(self, snapshot: ConsistentSnapshot, backup: str) -> SeriesEnd:
-        """Store the changes up to a snapshot. The caller records the result. `backup`: as in a mark."""
+        """Store the changes up to a snapshot. The caller records the result. `backup`: as in a restore point."""
         self.check_identity(snapshot.topology)
         documents = snapshot.documents_with_caches
         are_stored = self._documents == (backup, documents)
-        mark = Mark(
+        point = RestorePoint(
             backup=backup,
             first=self.last.number + 1,
             term=snapshot.term,
@@ -290,38 +290,40 @@ class SeriesWriter:
             revision=snapshot.topology.revision,
             source_ms=_source_ms(snapshot),
         )
-        self._catch_up(mark.keyspaces[self.keyspace])
-        mark, closed = self._with_drops(mark, snapshot.topology)
-        before = self._mark
-        if before is not None and before.keyspaces == mark.keyspaces:
+        self._catch_up(point.keyspaces[self.keyspace])
+        point, closed = self._with_drops(point, snapshot.topology)
+        before = self._point
+        if before is not None and before.keyspaces == point.keyspaces:
             # If so, an end could not show this snapshot.
             has_clock_fallen = snapshot.taken_ms < max(self._quiet_ms, self.last.taken_ms)
             self._quiet_ms = snapshot.taken_ms
             has_moved = self.watch().cursor != self._stored_cursor  # as by an expiry; the old one would expire in time
-            as_before = replace(mark, first=before.first, revision=before.revision, source_ms=before.source_ms)
+            as_before = replace(point, first=before.first, revision=before.revision, source_ms=before.source_ms)
             if self._end is not None and not has_moved and not has_clock_fallen and before == as_before:
-                return replace(self._end, quiet_ms=snapshot.taken_ms, source_ms=mark.source_ms)
-        self._store(mark, snapshot.taken_ms, closed)
+                return replace(self._end, quiet_ms=snapshot.taken_ms, source_ms=point.source_ms)
+        self._store(point, snapshot.taken_ms, closed)
         self._documents = backup, documents
-        self._documents_in = mark.documents_in or self.last.name
-        self._mark = replace(mark, drops=[], documents=None, documents_in=self._documents_in)  # as an idle one would be
+        self._documents_in = point.documents_in or self.last.name
+        self._point = replace(
+            point, drops=[], documents=None, documents_in=self._documents_in
+        )  # as an idle one would be
         self._quiet_ms = 0
         self._end = SeriesEnd(
             self.last.name,
             backup,
-            source_ms=mark.source_ms,
+            source_ms=point.source_ms,
             cluster_id=self.cluster_id,
             role_changes=snapshot.topology.role.changes,
         )
         return self._end
 
-    def _with_drops(self, mark: Mark, topology: Topology) -> tuple[Mark, set[ShardDrop]]:
-        """Add the drops before its snapshot to a mark. Also return the parts of the ended ones. Raises SeriesEnded."""
-        marked = mark.keyspaces[self.keyspace]
+    def _with_drops(self, point: RestorePoint, topology: Topology) -> tuple[RestorePoint, set[ShardDrop]]:
+        """Add the drops before its snapshot to a point. Also return the parts of the ended ones. Raises SeriesEnded."""
+        point_versions = point.keyspaces[self.keyspace]
         running = {dropped_keys(job) for job in unfinished_drops(topology) if job.args["drop"] == self.keyspace}
         drops, dropping, closed = [], [], set[ShardDrop]()
-        for keys, parts in drops_up_to(marked, self._open_drops).items():
-            drop = joined(marked.partition, parts)
+        for keys, parts in drops_up_to(point_versions, self._open_drops).items():
+            drop = joined(point_versions.partition, parts)
             if keys in running:
                 dropping.append(drop)
             elif drop.is_complete:
@@ -329,31 +331,31 @@ class SeriesWriter:
                 closed.update(parts)
             else:  # tables cannot be clipped by hash token, so a backup with other shards could not repeat it
                 raise SeriesEnded("A range was dropped in only some of its shards.")
-        return replace(mark, drops=drops, dropping=dropping), closed
+        return replace(point, drops=drops, dropping=dropping), closed
 
-    def _catch_up(self, marked: Versions) -> None:
-        """Read all changes up to a mark. Raises ShardUnavailable if there is no progress for the timeout.
+    def _catch_up(self, point_versions: Versions) -> None:
+        """Read all changes up to a restore point. Raises ShardUnavailable if there is no progress for the timeout.
 
-        Changes beyond the mark are no progress: other shards keep delivering them while one is unavailable.
+        Changes beyond the restore point are no progress: other shards keep delivering them while one is unavailable.
         """
         watch = self.watch()
         watch.catch_up()
-        token_of = TOKEN_OF[marked.partition]
+        token_of = TOKEN_OF[point_versions.partition]
         end = time.monotonic() + self._context.timeout_s
         while not watch.is_caught_up:
             if self._buffer.size >= OBJECT_BYTES:
                 started = time.monotonic()
                 self._store(None)
                 end += time.monotonic() - started  # a slow location is not the fault of a shard
-            pages = self._read(watch, marked)
-            watch._strike_off([page.part for page in pages if _has_passed(page, marked)])
-            if any(version <= marked.at(token_of(key)) for page in pages for version, key, *_ in page.changes):
+            pages = self._read(watch, point_versions)
+            watch._strike_off([page.part for page in pages if _has_passed(page, point_versions)])
+            if any(version <= point_versions.at(token_of(key)) for page in pages for version, key, *_ in page.changes):
                 end = time.monotonic() + self._context.timeout_s
             elif time.monotonic() > end and not watch.is_caught_up:
                 raise ShardUnavailable("Some shards do not deliver their changes.")
 
-    def _read(self, watch: Watch[bytes, bytes], marked: Versions) -> list[wire.WatchPage]:
-        """Take the pages that arrive next, and return them. `marked`: the next mark."""
+    def _read(self, watch: Watch[bytes, bytes], point_versions: Versions) -> list[wire.WatchPage]:
+        """Take the pages that arrive next, and return them. `marked`: the next restore point."""
         try:
             pages = watch.pages(POLL_S)
         except StorageError:  # it ends the watch, but another replica may take over
@@ -370,14 +372,14 @@ class SeriesWriter:
                 for version, start, _, parent, stop in takewhile(lambda change: change[2] == wire.DROP, page.changes)
             ]
             self._open_drops += drops
-            self._buffer.add(page.changes[len(drops) :] + page.listed, marked)
+            self._buffer.add(page.changes[len(drops) :] + page.listed, point_versions)
         return pages
 
-    def _store(self, mark: Mark | None, taken_ms: int = 0, closed: Collection[ShardDrop] = ()) -> None:
+    def _store(self, point: RestorePoint | None, taken_ms: int = 0, closed: Collection[ShardDrop] = ()) -> None:
         context = self._context
         self._check_history(context.nodes())  # the watch may have continued in a cluster that was put back
         stored = Stored(self.last.series, self.last.number + 1)
-        if mark is not None:
+        if point is not None:
             stands_ms = round(1000 * (context.every_s + max(2 * context.every_s, LATE_S)))
             stored = stored._replace(taken_ms=taken_ms, until_ms=taken_ms + stands_ms, quiet_ms=self._quiet_ms)
         header = ChangesHeader(
@@ -387,7 +389,7 @@ class SeriesWriter:
             keep_ms=context.keep_ms,
             identities={self.keyspace: self.identity},
             cursors={self.keyspace: self.watch().cursor},
-            mark=mark,
+            point=point,
             open_drops=[part for part in self._open_drops if part not in closed],
             last_drops=self._last_drops,
             has_all_rows=self.has_all_rows,
@@ -395,7 +397,7 @@ class SeriesWriter:
         )
         chunks = encode_object(header, [*encode_changes(self.keyspace, self._buffer)])
         stored = sized(stored, chunks)
-        self._end = None  # a write that fails may still arrive, and would hide the mark before it
+        self._end = None  # a write that fails may still arrive, and would hide the restore point before it
         context.check_lock()
         context.objects.write(stored.name, chunks)
         self.last = stored
@@ -404,10 +406,10 @@ class SeriesWriter:
         self._note_drops(header)
 
 
-def _has_passed(page: wire.WatchPage, marked: Versions) -> bool:
-    """Return whether a page has a write from after a mark, so that nothing from before it can follow (F13).
+def _has_passed(page: wire.WatchPage, point_versions: Versions) -> bool:
+    """Return whether a page has a write from after a restore point, so that nothing from before it can follow (F13).
 
     Positions, expiries and drops prove nothing: their versions may be above those of a later snapshot.
     """
     writes = (version for version, _, kind, _, _ in reversed(page.changes) if kind in (wire.PUT, wire.DELETE))
-    return next(writes, 0) > max(marked.last[marked.within((page.part.low, page.part.high))])
+    return next(writes, 0) > max(point_versions.last[point_versions.within((page.part.low, page.part.high))])

@@ -2,7 +2,7 @@
 
     follow.lock                                                 taken by `follow`
     changes/<series>/<number>.<size>                            some changes; <size> is that of the object, in bytes
-    changes/<series>/<number>-<from>-<until>[-<quiet>].<size>   some changes, and a mark
+    changes/<series>/<number>-<from>-<until>[-<quiet>].<size>   some changes, and a restore point
     <either>.damaged                                            empty; the object did not match its checksums
     ends/...                                                    see series_ends.py
 
@@ -10,12 +10,12 @@ A *series* has all changes of one keyspace since before a backup was taken, in o
 name is <id of that backup>.<id of the keyspace's first shard>. In format 1, a series has several keyspaces, its name is
 the id of the backup, and there is no <quiet>. Since format 3, a series starts before its backup does, so that id may
 never be used. Any backup with a higher number will do too. A series that `has_all_rows` needs none of them: until
-there is one, its marks name an earlier backup, in which its keyspace counts as empty.
+there is one, its restore points name an earlier backup, in which its keyspace counts as empty.
 
-A *mark* is a moment that can be restored: the last version of each shard under one barrier. <from> is its time, and it
-stands for the times up to the next mark if that comes by <until>. A barrier that finds the keyspace unchanged stores no
-object. It only moves that deadline: the time of the last such barrier is in the record of the ends, and later it is the
-<quiet> of the next mark. All times are in milliseconds since 1970.
+A *restore point* (stored as "mark") is a moment that can be restored: the last version of each shard under one barrier.
+<from> is its time, and it stands for the times up to the next restore point if that comes by <until>. A barrier that
+finds the keyspace unchanged stores no object. It only moves that deadline: the time of the last such barrier is in the
+record of the ends, and later it is the <quiet> of the next restore point. All times are in milliseconds since 1970.
 
     object  = "shardkv-changes " format " " sha256 "\\n" header "\\n" frames
     header  = `ChangesHeader` as JSON, with bytes in base64; sha256 is its hash, in hex
@@ -23,13 +23,15 @@ object. It only moves that deadline: the time of the last such barrier is in the
     frame   = msgpack [keyspace, [change ...]], compressed with Zstandard
     change  = [version, key, expiry_ms, value]      value nil: a delete; expiry_ms 0: never
 
-The changes of a key are in the order of their versions. An object with a mark and those before it have all changes up
-to that mark. They may have later ones too. So the state at a mark is any backup that was taken during the series
-and before the mark, plus the changes whose versions are above the backup's and at most the mark's. A writer may omit
-a change that is overwritten before the next mark, and may store a put that has expired as a delete.
+The changes of a key are in the order of their versions. An object with a restore point and those before it have all
+changes up to that restore point. They may have later ones too. So the state at a restore point is any backup that was
+taken during the series and before the restore point, plus the changes whose versions are above the backup's and at most
+the restore point's. A writer may omit a change that is overwritten before the next restore point, and may store a put
+that has expired as a delete.
 
-Format 3 adds drops of ranges, users and settings to the marks. The state at a mark lacks the rows and changes that are
-covered by its `dropping`, or by its `drops` and those of earlier marks. A series of format 2 continues in format 3.
+Format 3 adds drops of ranges, users and settings to the restore points. The state at a restore point lacks the rows and
+changes that are covered by its `dropping`, or by its `drops` and those of earlier restore points. A series of format 2
+continues in format 3.
 
 tests/shardkv/backup/golden has an example. Readers ignore unknown fields; any other change needs a new format number.
 """
@@ -86,11 +88,11 @@ class Stored(NamedTuple):
     series: str
     number: int
     taken_ms: int = 0
-    """0: it has no mark."""
+    """0: it has no restore point."""
     until_ms: int = 0
     size: int = 0
     quiet_ms: int = 0
-    """The keyspace was still as in the previous mark at this time."""
+    """The keyspace was still as in the previous restore point at this time."""
 
     @classmethod
     def parse(cls, name: str) -> Stored | None:
@@ -135,9 +137,9 @@ class Versions(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         lowest = 0 if self.partition == "hash" else b""
         if self.starts[:1] != [lowest] or len(self.last) != len(self.starts) or len({*map(type, self.starts)}) > 1:
-            raise ValueError("The shards of a mark do not cover their keyspace")
+            raise ValueError("The shards of a restore point do not cover their keyspace")
         if len(self.shards) not in (0, len(self.starts)):
-            raise ValueError("Some shards of a mark have no id")
+            raise ValueError("Some shards of a restore point have no id")
 
     def at(self, token: Any) -> int:
         return self.last[bisect_right(self.starts, token) - 1]
@@ -216,7 +218,7 @@ class StoredDrop(msgspec.Struct, frozen=True):
         return self.is_after(0, (self.versions.starts[0], None))
 
 
-class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
+class RecordedRole(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a standby must know of the cluster and its `follow`. The first two fields are from its `RoleDocument`."""
 
     changes: int = 0
@@ -228,7 +230,7 @@ class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
     chosen: list[str] | None = None
     """The keyspaces that are followed. None: all."""
     state: str = ""
-    """Empty: 0.8.0 has stored the mark, without this field and the next ones. They are from the `RoleDocument`."""
+    """Empty: 0.8.0 has stored the point, without this field and the next ones. They are from the `RoleDocument`."""
     is_rehearsal: bool = False
     successor: str = ""
     """If it is superseded: its `peer`."""
@@ -262,11 +264,11 @@ class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.state == "writable" and not self.is_rehearsal
 
 
-class Mark(msgspec.Struct, frozen=True):
+class RestorePoint(msgspec.Struct, frozen=True):
     backup: Annotated[str, msgspec.Meta(pattern=rf"\A{ID}\Z")]
     """The newest backup of its keyspaces that was complete before the barrier."""
     first: int
-    """The number of the first object written after the barrier. Earlier ones have no change beyond this mark."""
+    """The number of the first object written after the barrier. Earlier ones have no change beyond this point."""
     term: int
     """The highest store term of the nodes, as in a manifest."""
     keyspaces: dict[str, Versions]
@@ -275,7 +277,7 @@ class Mark(msgspec.Struct, frozen=True):
     losses: list[Loss] | None = None
     """The accepted losses of its keyspace that were not put back. None: unknown."""
     drops: list[StoredDrop] = []
-    """The drops whose jobs have ended since the previous mark. They are complete."""
+    """The drops whose jobs have ended since the previous restore point. They are complete."""
     dropping: list[StoredDrop] = []
     """What the unfinished jobs have dropped so far."""
     definition: KeyspaceDocument | None = None
@@ -284,10 +286,10 @@ class Mark(msgspec.Struct, frozen=True):
     """All users, the settings, and the keyspaces that are caches, by their keys in the metadata store."""
     documents_in: str = ""
     """If `documents` are unchanged: the object that has them. `prune` keeps it, since its `backup` is the same."""
-    role: MarkedRole | None = None
+    role: RecordedRole | None = None
     """The cluster's role before the barrier. None: before format 3."""
     revision: int = 0
-    """The revision of the metadata. It orders the marks of different series, which clocks cannot. 0: up to 0.8.0."""
+    """The revision of the metadata. It orders the points of different series, which clocks cannot. 0: up to 0.8.0."""
     source_ms: int | None = None
     """In a standby: the `taken_ms` of its summary, which is the real time of its data."""
 
@@ -302,13 +304,13 @@ class ChangesHeader(msgspec.Struct, frozen=True):
     identities: dict[str, Identity]
     cursors: dict[str, str]
     """For each keyspace, where its watch continues after this object."""
-    mark: Mark | None
+    point: RestorePoint | None = msgspec.field(name="mark")
     sha256: str = ""
     """The hash of the frames."""
     open_drops: list[ShardDrop] = []
-    """The drops before the cursor that are in the `drops` of no mark yet."""
+    """The drops before the cursor that are in the `drops` of no restore point yet."""
     last_drops: int = 0
-    """The number of the last object before this one whose mark has `drops`; 0: none."""
+    """The number of the last object before this one whose restore point has `drops`; 0: none."""
     has_all_rows: bool = False
     """Whether the first object of the series has all rows that its keyspace had then, as changes."""
     starts: KnownStarts | None = None
@@ -366,14 +368,14 @@ def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[Ch
     except _UNDECODABLE as error:
         raise BackupDamage(f"{where} is invalid: {error}.") from None
     stem = name.rpartition(".")[0]
-    if header.name != stem or (header.mark is None) != (stem.rpartition("/")[2].isdigit()):
+    if header.name != stem or (header.point is None) != (stem.rpartition("/")[2].isdigit()):
         raise BackupDamage(f"{where} was written as {header.name!r}.")
-    if header.mark is not None and header.mark.keyspaces.keys() != header.cursors.keys():
-        raise BackupDamage(f"{where} is invalid: its mark is of other keyspaces than its cursors.")
-    if header.mark is not None and header.has_all_rows:
-        definition = header.mark.definition
+    if header.point is not None and header.point.keyspaces.keys() != header.cursors.keys():
+        raise BackupDamage(f"{where} is invalid: its restore point is of other keyspaces than its cursors.")
+    if header.point is not None and header.has_all_rows:
+        definition = header.point.definition
         if definition is None or definition.name not in header.cursors:
-            raise BackupDamage(f"{where} is invalid: its mark does not define its keyspace.")
+            raise BackupDamage(f"{where} is invalid: its restore point does not define its keyspace.")
     return header, bytes(rest)
 
 

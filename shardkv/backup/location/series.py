@@ -1,6 +1,6 @@
 """`StoredChanges`: the series in a location, as of one listing: what they can restore, and what they no longer need.
 
-Invariant: versions decide which objects a backup needs, never clocks. Times only select a mark.
+Invariant: versions decide which objects a backup needs, never clocks. Times only select a restore point.
 """
 
 from bisect import bisect_left, bisect_right
@@ -18,7 +18,7 @@ from shardkv.backup.location.changes_format import (
     Change,
     ChangesHeader,
     Identity,
-    Mark,
+    RestorePoint,
     Stored,
     StoredDrop,
     Versions,
@@ -55,21 +55,21 @@ SORTED_NUMBER_MAX = 900_000_000
 
 @dataclass(frozen=True)
 class RestorableMoment:
-    """A mark, with the backup and the objects that restore it. The last object has the mark."""
+    """A restore point, with the backup and the objects that restore it. The last object has the restore point."""
 
     manifest: Manifest
     objects: Sequence[Stored]
-    mark: Mark
+    point: RestorePoint
     taken_ms: int
-    """The time of the mark, or a later one at which its keyspaces were still unchanged."""
+    """The time of the restore point, or a later one at which its keyspaces were still unchanged."""
 
 
 @dataclass(frozen=True)
 class RecoveryWindow:
-    """Marks that can all be restored, without a gap in time, and the unbroken run of objects that has them."""
+    """Restore points that can all be restored, without a gap in time, and the unbroken run of objects that has them."""
 
     header: ChangesHeader
-    marks: list[Stored]
+    points: list[Stored]
     run: list[Stored]
     to_ms: int
     """The last time that can be restored."""
@@ -88,12 +88,12 @@ class RecoveryWindow:
 
     @property
     def from_ms(self) -> int:
-        return self.marks[0].taken_ms
+        return self.points[0].taken_ms
 
     @property
     def until_ms(self) -> int:
         """A `follow` that is running stores the next moment by this time."""
-        return _deadline_ms(self.marks[-1], self.to_ms)
+        return _deadline_ms(self.points[-1], self.to_ms)
 
     def has(self, at_ms: int) -> bool:
         return self.from_ms <= at_ms <= self.to_ms
@@ -179,15 +179,15 @@ class StoredChanges:
                 raise
         return self._headers[stored]
 
-    def _mark(self, stored: Stored) -> Mark:
-        mark = self.header(stored).mark
-        assert mark is not None
-        return mark
+    def _point(self, stored: Stored) -> RestorePoint:
+        point = self.header(stored).point
+        assert point is not None
+        return point
 
     def read(
         self, stored: Stored, limits: Limits = DEFAULT_LIMITS
     ) -> tuple[ChangesHeader, Iterable[tuple[str, list[Change]]]]:
-        """Check and return a whole object. Damage leaves a mark beside it, and a success removes that."""
+        """Check and return a whole object. Damage leaves a marker beside it, and a success removes that."""
         try:
             found = decode_object(self._chunks(stored), stored.name, self.location, limits)
         except MissingObject:
@@ -232,28 +232,30 @@ class StoredChanges:
         saved = {keyspace.name: Versions.of_backup(keyspace) for keyspace in manifest.keyspaces}
 
         def is_later(stored: Stored) -> bool:
-            marked = self._mark(stored).keyspaces
-            return not all(name in saved and saved[name].includes(versions) for name, versions in marked.items())
+            point_versions = self._point(stored).keyspaces
+            return not all(
+                name in saved and saved[name].includes(versions) for name, versions in point_versions.items()
+            )
 
-        marks = [stored for stored in run if stored.taken_ms]
-        earlier = bisect_left(marks, 1, key=is_later)
-        first = self._mark(marks[earlier - 1]).first if earlier else 1
+        points = [stored for stored in run if stored.taken_ms]
+        earlier = bisect_left(points, 1, key=is_later)
+        first = self._point(points[earlier - 1]).first if earlier else 1
         return first if first >= run[0].number else None
 
     def _bases(self, repository: Repository, run: list[Stored]) -> Iterator[Manifest]:
         header = self.header(run[-1])
         series = run[-1].series
-        first_mark = next((stored for stored in run if stored.taken_ms), None)
-        if header.has_all_rows and first_mark is not None:
+        first_point = next((stored for stored in run if stored.taken_ms), None)
+        if header.has_all_rows and first_point is not None:
             for id, manifest in repository.readable_manifests().items():
                 if manifest.cluster_id == header.cluster_id and not is_during(series, id):
-                    yield replace(manifest, keyspaces=[_empty_keyspace(self._mark(first_mark))])
+                    yield replace(manifest, keyspaces=[_empty_keyspace(self._point(first_point))])
         yield from bases_of(repository, series, header.cluster_id, header.cursors)
 
     def continuable(
         self, repository: Repository, series: str, *, up_to: Stored | None = None, trusts_unlisted: bool = False
     ) -> Stored | None:
-        """Return the last object of a series, if a mark after it could be restored.
+        """Return the last object of a series, if a restore point after it could be restored.
 
         `up_to`: ignore later objects. `trusts_unlisted`: assume that those before the listed ones are intact.
         """
@@ -268,11 +270,11 @@ class StoredChanges:
         return None
 
     def first_to_restore(self, repository: Repository, last: Stored) -> int | None:
-        """Return the number of the first object that a mark needs on top of its newest backup. None: some are lost."""
+        """Return the number of the first object that a point needs on top of its newest backup. None: some are lost."""
         if not (run := self._run_up_to(last)):
             return None
-        mark = self._mark(last)
-        return self._find_first([each for each in self._bases(repository, run) if _is_before(each, mark)], run)
+        point = self._point(last)
+        return self._find_first([each for each in self._bases(repository, run) if _is_before(each, point)], run)
 
     def _run_up_to(self, last: Stored) -> list[Stored]:
         """Return the unbroken run that ends with the number of this object. Empty: it is missing or damaged."""
@@ -323,9 +325,9 @@ class StoredChanges:
         while runs:
             run = runs.pop()
             try:
-                marks = self._restorable(repository, run)
+                points = self._restorable(repository, run)
                 yield from [
-                    RecoveryWindow(self.header(some[0]), some, run, to_ms) for some, to_ms in self._without_gaps(marks)
+                    RecoveryWindow(self.header(some[0]), some, run, to_ms) for some, to_ms in self._without_gaps(points)
                 ]
             except BackupDamage as error:
                 at = next(at for at, stored in enumerate(run) if self._unusable.get(stored) is error)
@@ -335,18 +337,18 @@ class StoredChanges:
                     problems.append(error.message)
                     runs += [run[at + 1 :], run[:at]]
 
-    def _without_gaps(self, marks: list[Stored]) -> Iterator[tuple[list[Stored], int]]:
-        """Split the last marks of a run where one came late. Also yield the last time of each part."""
+    def _without_gaps(self, points: list[Stored]) -> Iterator[tuple[list[Stored], int]]:
+        """Split the last restore points of a run where one came late. Also yield the last time of each part."""
         start = 0
-        for index, stored in enumerate(marks, 1):
-            following = marks[index] if index < len(marks) else None
+        for index, stored in enumerate(points, 1):
+            following = points[index] if index < len(points) else None
             last_ms = max(stored.taken_ms, self.quiet_ms(stored) if following is None else following.quiet_ms)
             if following is None or not last_ms <= following.taken_ms <= _deadline_ms(stored, last_ms):
-                yield marks[start:index], last_ms
+                yield points[start:index], last_ms
                 start = index
 
     def quiet_ms(self, last: Stored) -> int:
-        """Return until when nothing has changed since the last mark of a series; 0: unknown."""
+        """Return until when nothing has changed since the last restore point of a series; 0: unknown."""
         end = self.ends.get(last.series)
         return end.quiet_ms if end is not None and end.stored == last else 0
 
@@ -354,31 +356,31 @@ class StoredChanges:
         """Yield a message for each series that lacks the first changes after the oldest backup that it builds on."""
         for objects in self.series.values():
             with suppress(BackupDamage, UnsupportedFormat):  # it is reported where the object is read
-                marks = [stored for stored in objects if stored.taken_ms]
-                base = next(self._bases(repository, objects), None) if marks else None
-                is_used = base is not None and number_of(self._mark(marks[-1]).backup) >= number_of(base.id)
+                points = [stored for stored in objects if stored.taken_ms]
+                base = next(self._bases(repository, objects), None) if points else None
+                is_used = base is not None and number_of(self._point(points[-1]).backup) >= number_of(base.id)
                 if base is not None and is_used and self._first_needed(base, objects) is None:
                     yield f"Changes are missing between backup {base.id} and {self.location}/{objects[0].name}."
 
     def _restorable(self, repository: Repository, run: list[Stored]) -> list[Stored]:
-        marks = [stored for stored in run if stored.taken_ms]
-        if marks and self._mark(marks[0]).first < run[0].number:
-            del marks[0]
-        for manifest in self._bases(repository, run) if marks else ():
+        points = [stored for stored in run if stored.taken_ms]
+        if points and self._point(points[0]).first < run[0].number:
+            del points[0]
+        for manifest in self._bases(repository, run) if points else ():
             if self._first_needed(manifest, run) is not None:
-                return self._marks_after(manifest, marks)
+                return self._points_after(manifest, points)
         return []
 
-    def _marks_after(self, manifest: Manifest, marks: list[Stored]) -> list[Stored]:
+    def _points_after(self, manifest: Manifest, points: list[Stored]) -> list[Stored]:
         number = number_of(manifest.id)
-        return marks[bisect_left(marks, number, key=lambda stored: number_of(self._mark(stored).backup)) :]
+        return points[bisect_left(points, number, key=lambda stored: number_of(self._point(stored).backup)) :]
 
-    def mark_of(self, window: RecoveryWindow, index: int) -> tuple[Mark, int]:
-        """Return one of the `window.marks`, and the last time at which it was the state of its keyspaces."""
-        stored = window.marks[index]
-        is_last = stored == window.marks[-1]
-        quiet_ms = window.to_ms if is_last else window.marks[index + 1].quiet_ms
-        return self._mark(stored), max(stored.taken_ms, quiet_ms)
+    def point_of(self, window: RecoveryWindow, index: int) -> tuple[RestorePoint, int]:
+        """Return one of the `window.points`, and the last time at which it was the state of its keyspaces."""
+        stored = window.points[index]
+        is_last = stored == window.points[-1]
+        quiet_ms = window.to_ms if is_last else window.points[index + 1].quiet_ms
+        return self._point(stored), max(stored.taken_ms, quiet_ms)
 
     def periods(self, windows: Iterable[RecoveryWindow]) -> list[Period]:
         """Describe recovery windows, oldest first. The keyspaces that have the same times share a period."""
@@ -389,55 +391,55 @@ class StoredChanges:
             Period(
                 *times,
                 keyspaces=sorted({name for window in same for name in window.keyspaces}),
-                moments=len({stored.taken_ms for window in same for stored in window.marks}),
+                moments=len({stored.taken_ms for window in same for stored in window.points}),
                 bytes=sum(map(self._size, same)),
             )
             for times, same in sorted(by_times.items())
         ]
 
     def _size(self, window: RecoveryWindow) -> int:
-        start = self._mark(window.marks[0]).first
-        return sum(self.sizes[stored] for stored in window.run if start <= stored.number <= window.marks[-1].number)
+        start = self._point(window.points[0]).first
+        return sum(self.sizes[stored] for stored in window.run if start <= stored.number <= window.points[-1].number)
 
     def moment(
         self, repository: Repository, window: RecoveryWindow, at_ms: int, id: str | None = None
     ) -> RestorableMoment | None:
-        """Return the last mark up to a time, on top of backup `id` or the newest possible one. None: there is none.
+        """Return the last point up to a time, on top of backup `id` or the newest possible one. None: there is none.
 
         Requires: the recovery window has started by then.
         """
-        count = bisect_right(window.marks, at_ms, key=lambda stored: stored.taken_ms)
-        last = window.marks[:count][-1]
-        mark, last_ms = self.mark_of(window, count - 1)
+        count = bisect_right(window.points, at_ms, key=lambda stored: stored.taken_ms)
+        last = window.points[:count][-1]
+        point, last_ms = self.point_of(window, count - 1)
         run = window.run[: last.number - window.run[0].number + 1]
         for manifest in reversed([*self._bases(repository, run)]):
-            is_possible = _is_before(manifest, mark) and id in (None, manifest.id)
+            is_possible = _is_before(manifest, point) and id in (None, manifest.id)
             is_possible = is_possible and kinship(manifest.starts, self.header(last).starts) != "forked"  # F17
             if is_possible and (first := self._first_needed(manifest, run)) is not None:
-                return RestorableMoment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
+                return RestorableMoment(manifest, run[first - run[0].number :], point, min(at_ms, last_ms))
         return None
 
     def drops(self, moment: RestorableMoment) -> list[StoredDrop]:
         """Return the drops up to a moment that its backup may lack."""
-        drops = [*moment.mark.dropping]
+        drops = [*moment.point.dropping]
         first, number = moment.objects[0].number, moment.objects[-1].number
         while number >= first:
             stored = moment.objects[number - first]
             header = self.header(stored)
-            if header.mark is None or header.last_drops >= number:
+            if header.point is None or header.last_drops >= number:
                 raise BackupDamage(f"{self.location}/{stored.name} is invalid: it does not lead to the earlier drops.")
-            drops += header.mark.drops
+            drops += header.point.drops
             number = header.last_drops
         return drops
 
     def documents(self, moment: RestorableMoment) -> dict[str, bytes] | None:
         """Return the users and settings of a moment. None: an earlier release has stored it, without them."""
-        if not moment.mark.documents_in:
-            return moment.mark.documents
-        stored = Stored.parse(moment.mark.documents_in)
+        if not moment.point.documents_in:
+            return moment.point.documents
+        stored = Stored.parse(moment.point.documents_in)
         if stored is None or not stored.taken_ms or stored not in self.sizes:
-            raise MissingObject(f"{self.location}/{moment.mark.documents_in} is missing.")
-        return self._mark(stored).documents
+            raise MissingObject(f"{self.location}/{moment.point.documents_in} is missing.")
+        return self._point(stored).documents
 
     # What can be deleted
 
@@ -455,7 +457,7 @@ class StoredChanges:
             first: float = 0
             has_ended = any(newest[header.cluster_id, name] != series for name in header.cursors)
             if header.has_all_rows and not all(is_during(series, manifest.id) for manifest in own):
-                continue  # its first marks build on an earlier backup
+                continue  # its first restore points build on an earlier backup
             if own and not has_ended and not any(stored.taken_ms for stored in self.series[series]):
                 awaits_backup = any(name in own[-1].omitted for name in header.cursors)
                 if awaits_backup or not is_during(series, own[-1].id):
@@ -473,11 +475,11 @@ class StoredChanges:
 
     def _first_kept(self, series: str, oldest: Manifest, *, has_ended: bool) -> float:
         runs = self.runs(series)
-        later = self._marks_after(oldest, [stored for run in runs for stored in run if stored.taken_ms])
+        later = self._points_after(oldest, [stored for run in runs for stored in run if stored.taken_ms])
         if has_ended and not later:
             return float("inf")
         first = max((self._first_needed(oldest, run) or 0 for run in runs), default=0)
-        return min(first, self._mark(later[0]).first) if later else first  # without writes, they equal the backup
+        return min(first, self._point(later[0]).first) if later else first  # without writes, they equal the backup
 
 
 def bases_of(repository: Repository, series: str, cluster_id: str, keyspaces: Collection[str]) -> Iterator[Manifest]:
@@ -493,10 +495,10 @@ def is_during(series: str, backup: str) -> bool:
     return backup == first_backup_of(series) or number_of(backup) > number_of(series)
 
 
-def _empty_keyspace(mark: Mark) -> SavedKeyspace:
-    keyspace = mark.definition
+def _empty_keyspace(point: RestorePoint) -> SavedKeyspace:
+    keyspace = point.definition
     assert keyspace is not None
-    starts = mark.keyspaces[keyspace.name].starts
+    starts = point.keyspaces[keyspace.name].starts
     shards = [*(SavedShard.empty(*bounds) for bounds in pairwise(starts)), SavedShard.empty(starts[-1], None)]
     return SavedKeyspace(
         keyspace.name, keyspace.partition, keyspace.shards, keyspace.replicas, shards, keyspace.first_id
@@ -507,17 +509,17 @@ def _has_all(manifest: Manifest, keyspaces: Iterable[str]) -> bool:
     return {each.name for each in manifest.keyspaces}.issuperset(keyspaces)
 
 
-def _is_before(manifest: Manifest, mark: Mark) -> bool:
-    return manifest.id == mark.backup or (
-        number_of(manifest.id) < number_of(mark.backup) and _includes(mark, manifest)  # numbers can be reused
+def _is_before(manifest: Manifest, point: RestorePoint) -> bool:
+    return manifest.id == point.backup or (
+        number_of(manifest.id) < number_of(point.backup) and _includes(point, manifest)  # numbers can be reused
     )
 
 
-def _includes(mark: Mark, manifest: Manifest) -> bool:
-    saved = [keyspace for keyspace in manifest.keyspaces if keyspace.name in mark.keyspaces]
-    return all(mark.keyspaces[keyspace.name].includes(Versions.of_backup(keyspace)) for keyspace in saved)
+def _includes(point: RestorePoint, manifest: Manifest) -> bool:
+    saved = [keyspace for keyspace in manifest.keyspaces if keyspace.name in point.keyspaces]
+    return all(point.keyspaces[keyspace.name].includes(Versions.of_backup(keyspace)) for keyspace in saved)
 
 
 def _deadline_ms(stored: Stored, last_ms: int) -> int:
-    """Return until when a mark stands, if its keyspaces were last seen unchanged at this time."""
+    """Return until when a restore point stands, if its keyspaces were last seen unchanged at this time."""
     return last_ms + stored.until_ms - stored.taken_ms

@@ -2,7 +2,7 @@
 
     ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: a `SeriesEnd` per series, as JSON; sha256: its hash
     ends/n<number>  with `follow --rotate-ends`: the same. The highest number counts, and ends/all has format 3
-    ends/<backup>   only in format 1: a line with the name of the last object whose mark has this backup
+    ends/<backup>   only in format 1: a line with the name of the last object whose restore point has this backup
 
 `follow` rewrites the first at each moment. That is all it stores for a keyspace without writes.
 
@@ -10,7 +10,7 @@ A bucket with versions keeps each rewrite, and MinIO then rewrites all of them. 
 REWRITES_MAX. A record of format 3 has an empty list, and means: look for the highest number.
 
 Invariant: a record is written after the objects that it names, and `prune` keeps each of them or a later one for as
-long as it keeps the backup of its mark.
+long as it keeps the backup of its restore point.
 """
 
 import hashlib
@@ -38,16 +38,16 @@ _FORMAT_1_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")
 
 
 class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last mark of a series."""
+    """The last restore point of a series."""
 
     name: str
     """The name of the object that has it."""
     backup: str
-    """The backup that the mark names."""
+    """The backup that the restore point names."""
     quiet_ms: int = 0
     """The keyspace was still unchanged at this time."""
     source_ms: int | None = None
-    """The `source_ms` of a mark, for the last barrier. 0.8.0 stores neither this nor the next fields."""
+    """The `source_ms` of a restore point, for the last barrier. 0.8.0 stores neither this nor the next fields."""
     age_ms: int | None = 0
     """How old the data of that barrier was when this record was written, by a monotonic clock. None: unknown."""
     cluster_id: str = ""

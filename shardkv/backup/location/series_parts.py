@@ -44,13 +44,13 @@ def changes_up_to(objects: Objects, lasts: Iterable[Stored]) -> StoredChanges:
     return StoredChanges(objects, {last.series: _around(last) for last in lasts})
 
 
-def changes_to_restore(objects: Objects, repository: Repository, marks: Collection[Stored]) -> StoredChanges:
-    """List the objects that restore these marks of different series from their newest backups. Raises StorageError."""
-    tails, numbers = changes_up_to(objects, marks), {}
-    for mark in marks:
+def changes_to_restore(objects: Objects, repository: Repository, points: Collection[Stored]) -> StoredChanges:
+    """List the objects that restore these points of different series from their newest backups. Raises StorageError."""
+    tails, numbers = changes_up_to(objects, points), {}
+    for point in points:
         with suppress(BackupDamage, UnsupportedFormat):
-            if first := tails.first_to_restore(repository, mark):
-                numbers[mark.series] = range(first, _around(mark).stop)
+            if first := tails.first_to_restore(repository, point):
+                numbers[point.series] = range(first, _around(point).stop)
     return StoredChanges(objects, numbers)
 
 

@@ -49,8 +49,8 @@ class Choice:
         return [self.backup.id] if self.backup else sorted({state.backup.id for state in self.states})
 
 
-def saved_states(cluster: Cluster, location: Location, marks: Collection[Stored] | None = None) -> SavedStates:
-    return SavedStates(open_objects(location, cluster.on_progress), cluster, marks)
+def saved_states(cluster: Cluster, location: Location, points: Collection[Stored] | None = None) -> SavedStates:
+    return SavedStates(open_objects(location, cluster.on_progress), cluster, points)
 
 
 @contextmanager

@@ -81,12 +81,12 @@ def _likely_moments(
     left = {"delete": SHOWN_MAX, "put": SHOWN_MAX}
 
     def moment(index: int) -> Iterator[KeyspaceState]:
-        if state := saved.in_window(window, keyspace, saved.changes.mark_of(window, index)[1]):
+        if state := saved.in_window(window, keyspace, saved.changes.point_of(window, index)[1]):
             yield state
 
     def kinds_in(stored: Stored) -> set[str]:
         header, frames = saved.changes.read(stored, limits)
-        kinds = {"delete"} if header.mark is not None and (header.mark.drops or header.mark.dropping) else set()
+        kinds = {"delete"} if header.point is not None and (header.point.drops or header.point.dropping) else set()
         own = (change for name, changes in frames if name == keyspace for change in changes)
         return kinds | {
             "delete" if value is None else "put"
@@ -94,11 +94,11 @@ def _likely_moments(
             if key.startswith(prefix) and not 0 < expiry_ms <= now_ms
         }
 
-    yield from moment(len(window.marks) - 1)
+    yield from moment(len(window.points) - 1)
     first = window.run[0].number
-    for index in reversed(range(len(window.marks))):
-        start = window.marks[index - 1].number + 1 if index else first
-        objects = window.run[start - first : window.marks[index].number + 1 - first]
+    for index in reversed(range(len(window.points))):
+        start = window.points[index - 1].number + 1 if index else first
+        objects = window.run[start - first : window.points[index].number + 1 - first]
         kinds = {kind for stored in objects for kind in kinds_in(stored)}
         on_progress(Progress("replaying", done := done + sum(each.size for each in objects)))
         for kind, at in ("put", index), ("delete", index - 1):

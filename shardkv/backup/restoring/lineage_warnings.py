@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.changes_format import RecordedRole
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords
 from shardkv.backup.restoring.choice import Choice, own_id
 from shardkv.backup.restoring.states import SavedStates
@@ -45,15 +45,15 @@ def _successors(saved: SavedStates, cluster_id: str, own: RoleDocument) -> set[s
     records.refresh(lists=True)
     if not records.standing:
         return set()
-    marks = [window.marks[-1] for window in saved.windows_of(cluster_id)]
-    mark = saved.changes.header(max(marks, key=lambda stored: stored.taken_ms)).mark if marks else None
-    last = (mark and mark.role) or MarkedRole()
+    points = [window.points[-1] for window in saved.windows_of(cluster_id)]
+    point = saved.changes.header(max(points, key=lambda stored: stored.taken_ms)).point if points else None
+    last = (point and point.role) or RecordedRole()
     return {each.standby for each in records.standing if not _has_ended(each, last, own)}
 
 
-def _has_ended(record: PromotionRecord, last: MarkedRole, own: RoleDocument) -> bool:
-    """`last`: the role in the last mark of the record's source. While that is a standby, its successor still stands."""
-    roles: list[MarkedRole | RoleDocument] = [own] if last.follows else [own, last]
+def _has_ended(record: PromotionRecord, last: RecordedRole, own: RoleDocument) -> bool:
+    """`last`: the last stored role of the record's source. While that is a standby, its successor still stands."""
+    roles: list[RecordedRole | RoleDocument] = [own] if last.follows else [own, last]
     if not record.id:
         return last.is_serving and last.changes > record.changes + 1
     return any(

@@ -136,14 +136,14 @@ class ChangesReplay:
         self.manifest: Manifest = replace(
             backups[self.backups[-1]],
             taken_ms=min((each.taken_ms for each in chosen if each.taken_ms >= changed_ms), default=changed_ms),
-            term=max(max(moment.manifest.term, moment.mark.term) for moment in chosen),
+            term=max(max(moment.manifest.term, moment.point.term) for moment in chosen),
             keyspaces=keyspaces,
             omitted=[],
         )
 
     def _replayed(self, saved: SavedKeyspace, moment: RestorableMoment, spool: Spool) -> SavedKeyspace:
         drops = self._changes.drops(moment)
-        last_version = max(moment.mark.keyspaces[saved.name].last)
+        last_version = max(moment.point.keyspaces[saved.name].last)
         shards: list[SavedShard] = []
         self._rows[saved.name] = []
         for shard in saved.shards:
@@ -155,7 +155,7 @@ class ChangesReplay:
                 left = left.clipped(drop.start, drop.stop)
             layout = left.layout_up_to(last_version)
             shards.append(ReplayedShard(left.start, left.stop, layout, left.tables, left.dump, later))
-        if (definition := moment.mark.definition) is not None:
+        if (definition := moment.point.definition) is not None:
             saved = replace(saved, replicas=definition.replicas, limit=definition.limit)
         return replace(saved, shards=shards)
 
@@ -199,8 +199,8 @@ class ChangesReplay:
             previous = stored.name
 
     def _add(self, saved: SavedKeyspace, changes: list[Change], prefix: bytes) -> None:
-        marked, all_rows, token_of = (
-            self._moments[saved.name].mark.keyspaces[saved.name],
+        point_versions, all_rows, token_of = (
+            self._moments[saved.name].point.keyspaces[saved.name],
             self._rows[saved.name],
             TOKEN_OF[saved.partition],
         )
@@ -208,7 +208,7 @@ class ChangesReplay:
         for change in changes:
             version, key, _, value = change
             rows = all_rows[bisect_right(starts, token := token_of(key)) - 1]
-            if rows.after_version < version <= marked.at(token) and key.startswith(prefix):
+            if rows.after_version < version <= point_versions.at(token) and key.startswith(prefix):
                 if rows.drops and any(drop.covers(key, version) for drop in rows.drops):
                     continue
                 rows.buffered[key] = change

@@ -48,13 +48,13 @@ class KeyspaceState:
 
     @property
     def versions(self) -> Versions:
-        return Versions.of_backup(self.saved) if self.moment is None else self.moment.mark.keyspaces[self.keyspace]
+        return Versions.of_backup(self.saved) if self.moment is None else self.moment.point.keyspaces[self.keyspace]
 
     @property
     def losses(self) -> list[Loss]:
         """The losses whose keys it lacks. A series starts after each loss, so its backups know of all."""
-        marked = None if self.moment is None else self.moment.mark.losses
-        return self.saved.losses if marked is None else marked
+        point_versions = None if self.moment is None else self.moment.point.losses
+        return self.saved.losses if point_versions is None else point_versions
 
     @property
     def option(self) -> str:
@@ -73,11 +73,11 @@ def states_of(backup: Manifest) -> list[KeyspaceState]:
 class SavedStates:
     """Reads the changes only when it needs them. All methods raise StorageError.
 
-    `marks`: list only the changes that restore these, which are of different series.
+    `points`: list only the changes that restore these, which are of different series.
     """
 
-    def __init__(self, objects: Objects, cluster: Cluster, marks: Collection[Stored] | None = None) -> None:
-        self._marks = marks
+    def __init__(self, objects: Objects, cluster: Cluster, points: Collection[Stored] | None = None) -> None:
+        self._points = points
         self._objects = objects
         self._cluster = cluster
         self.location = objects.location
@@ -89,9 +89,9 @@ class SavedStates:
 
     @cached_property
     def changes(self) -> StoredChanges:
-        if self._marks is None:
+        if self._points is None:
             return StoredChanges(self._objects)
-        return changes_to_restore(self._objects, self.repository, self._marks)
+        return changes_to_restore(self._objects, self.repository, self._points)
 
     @cached_property
     def windows(self) -> list[RecoveryWindow]:
@@ -199,7 +199,8 @@ class SavedStates:
     def keyspaces(self, cluster_id: str, until_ms: float = float("inf")) -> list[str]:
         """Return the keyspaces that a cluster may have had at its end, or at a time.
 
-        One whose changes end early may have been dropped, or unavailable. Only a later backup or mark shows which.
+        One whose changes end early may have been dropped, or unavailable. Only a later backup or restore point shows
+        which.
         """
         backups = [each for each in self.backups_of(cluster_id) if each.taken_ms <= until_ms]
         if not backups:
@@ -211,10 +212,10 @@ class SavedStates:
         ]
         names = {*(each.name for each in backups[-1].keyspaces), *backups[-1].omitted}
         names.update(name for each in later for name in each.keyspaces)
-        marks = [(stored.taken_ms, stored) for each in later for stored in each.marks if stored.taken_ms <= until_ms]
-        if marks and max(marks)[0] >= backups[-1].taken_ms:
-            mark = self.changes.header(max(marks)[1]).mark
-            names = names if mark is None or mark.existing is None else {*mark.existing}
+        points = [(stored.taken_ms, stored) for each in later for stored in each.points if stored.taken_ms <= until_ms]
+        if points and max(points)[0] >= backups[-1].taken_ms:
+            point = self.changes.header(max(points)[1]).point
+            names = names if point is None or point.existing is None else {*point.existing}
         return sorted(names)
 
     def latest(self, cluster_id: str) -> list[KeyspaceState]:

@@ -130,7 +130,7 @@ def supersede(topology: Topology, *, successor: str, changes: int) -> MetaTxn:
 
 
 def note_location(topology: Topology, *, location: str) -> MetaTxn:
-    """Record where a cluster is being followed, so that a switch finds its way back, and a withdrawal its marks."""
+    """Record where a cluster is being followed, so that a switch finds its way back, and a withdrawal its points."""
     role, builder = topology.role, MetaTxnBuilder(topology)
     if role.lacks_location(location):
         builder.put(ROLE_KEY, replace(role, followed_into=[*role.followed_into, location][-LOCATIONS_KEPT:]))

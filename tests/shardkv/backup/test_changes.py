@@ -61,8 +61,8 @@ def moments(location):
     """Return the moments that can be restored, after loading each."""
     changes, repository, found = StoredChanges(Directory(str(location))), Repository(Directory(str(location))), []
     for window in changes.windows(repository, []):
-        for mark in window.marks:
-            found.append(changes.moment(repository, window, mark.taken_ms))
+        for point in window.points:
+            found.append(changes.moment(repository, window, point.taken_ms))
             ChangesReplay(changes, dict.fromkeys(window.keyspaces, found[-1]), Spool()).load(
                 ["hashed", "ranged"], b"", ignore
             )
@@ -195,7 +195,7 @@ def test_a_prune_after_the_listing_costs_only_the_times_that_it_deletes(location
     repository.readable_manifests()
     prune_backups(location, keep=1)
     problems = []
-    assert [mark.number for each in changes.windows(repository, problems) for mark in each.marks] == [4, 5]
+    assert [point.number for each in changes.windows(repository, problems) for point in each.points] == [4, 5]
     assert not problems
 
 
@@ -251,7 +251,7 @@ def test_a_time_after_the_last_moment_is_refused_once_the_next_is_overdue(
     assert len(slept) == pauses
 
 
-def test_the_mark_of_a_damaged_object_ends_with_the_object(location):
+def test_the_restore_point_of_a_damaged_object_ends_with_the_object(location):
     path = objects(location)[0]
     flip(path)
     assert not verify_backups(location).ok
@@ -260,34 +260,34 @@ def test_the_mark_of_a_damaged_object_ends_with_the_object(location):
     assert verify_backups(location, quick=True).ok
 
 
-def add_idle_marks(location, firsts, busy=()):
-    """Replace the marks after the second backup by some that equal it, except in the `busy` keyspaces.
+def add_idle_points(location, firsts, busy=()):
+    """Replace the restore points after the second backup by some that equal it, except in the `busy` keyspaces.
 
-    `firsts`: by number, their `Mark.first`.
+    `firsts`: by number, their `RestorePoint.first`.
     """
     changes = StoredChanges(Directory(str(location)))
     last, saved = max(changes.sizes), [*Repository(Directory(str(location))).readable_manifests().values()][-1]
     header, versions = changes.header(last), {each.name: Versions.of_backup(each) for each in saved.keyspaces}
-    versions |= {name: header.mark.keyspaces[name] for name in busy}
+    versions |= {name: header.point.keyspaces[name] for name in busy}
     for path in [*objects(location)[3:], *location.glob("ends/*")]:
         path.unlink()
     previous = sorted(changes.sizes)[2].name
     for number, first in firsts.items():
-        mark = replace(header.mark, first=first, keyspaces=versions)
+        point = replace(header.point, first=first, keyspaces=versions)
         stored = last._replace(number=number, taken_ms=last.taken_ms + number)
-        path = add_object(location, stored, replace(header, previous=previous, mark=mark), [])
+        path = add_object(location, stored, replace(header, previous=previous, point=point), [])
         previous = str(path.relative_to(location))
 
 
 def test_prune_keeps_the_moments_after_its_oldest_backup_in_which_nothing_was_written(location):
-    add_idle_marks(location, {4: 4, 5: 5, 6: 6})
+    add_idle_points(location, {4: 4, 5: 5, 6: 6})
     prune_backups(location, keep=1)
     assert [moment[0] for moment in moments(location)] == [4, 5, 6]
 
 
 @pytest.mark.parametrize("busy", ["hashed", "ranged"])
 def test_an_idle_keyspace_does_not_hide_the_changes_of_a_busy_one_from_restore_and_prune(location, busy):
-    add_idle_marks(location, {4: 4, 5: 5, 6: 6}, [busy])
+    add_idle_points(location, {4: 4, 5: 5, 6: 6}, [busy])
     since_the_backup = [(4, 2, 3), (5, 2, 3), (6, 2, 3)]
     assert moments(location)[2:] == since_the_backup
     prune_backups(location, keep=1)
@@ -295,7 +295,7 @@ def test_an_idle_keyspace_does_not_hide_the_changes_of_a_busy_one_from_restore_a
 
 
 def test_a_moment_is_not_listed_without_the_objects_since_its_barrier(location):
-    add_idle_marks(location, {5: 4, 6: 6})
+    add_idle_points(location, {5: 4, 6: 6})
     assert [moment[0] for moment in moments(location)] == [2, 3, 6]
 
 

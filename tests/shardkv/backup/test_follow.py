@@ -39,10 +39,10 @@ from tests.worlds.transfers import ACCOUNTS, transfers
 from tests.worlds.waiting import until
 
 
-def marks(location, keyspace="default"):
+def points(location, keyspace="default"):
     changes = StoredChanges(open_objects(location))
-    marked = [each for each in sorted(changes.sizes) if each.taken_ms]
-    return [format_time(each.taken_ms) for each in marked if keyspace in changes.header(each).cursors]
+    with_points = [each for each in sorted(changes.sizes) if each.taken_ms]
+    return [format_time(each.taken_ms) for each in with_points if keyspace in changes.header(each).cursors]
 
 
 @pytest.mark.parametrize("name", [*(pytest.param(f"changes-{n}", marks=pytest.mark.long) for n in (1, 2)), "changes-3"])
@@ -87,7 +87,7 @@ def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
         assert 9000 < db.ttl("user:ttl") < 10_000
         assert db.put("other", "x") >> 40 <= term + 1
     wait_only(world, "default")
-    assert marks(tmp_path)[0] in command("list")
+    assert points(tmp_path)[0] in command("list")
     assert world.admin.status().followed.every_ms == 200
 
 
@@ -144,7 +144,7 @@ def test_every_moment_has_the_same_total(world, tmp_path, partition, replicas):
         admin.create_backup(tmp_path)
         admin.wait_job(admin.split_shard(last.id).id)
         moment()
-    states_seen = [restored(world, tmp_path, at, "bank") for at in marks(tmp_path, "bank")]
+    states_seen = [restored(world, tmp_path, at, "bank") for at in points(tmp_path, "bank")]
     assert {(len(rows), sum(int(value) for value, _ in rows.values())) for rows in states_seen} == {(len(ACCOUNTS), 0)}
     assert states_seen[0] != states_seen[-1]
     assert not [each.warning for each in moment.reports if "Starting over" in each.warning]
@@ -427,8 +427,8 @@ def test_a_kill_at_any_file_operation_loses_no_moment(world, tmp_path):
             assert killed.returncode == -signal.SIGKILL, killed.stderr
             if step > 20 and killed.stdout.count("\n") > 1:
                 break
-        assert restored(world, location, marks(location)[-1]) == contents(world, "default")
-    assert sum(period.moments for period in list_periods(location)) == len(marks(location))
+        assert restored(world, location, points(location)[-1]) == contents(world, "default")
+    assert sum(period.moments for period in list_periods(location)) == len(points(location))
     prune_backups(location)
     assert verify_backups(location).ok
 

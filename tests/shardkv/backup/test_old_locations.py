@@ -77,7 +77,7 @@ def test_the_end_of_a_series_is_found_even_if_its_record_is_lost_or_wrong(small_
 
 @pytest.fixture
 def long_series(small_batches, s3):
-    """The golden changes, whose last mark is repeated up to number 30. Its backup needs the objects from 3 on."""
+    """The golden changes, whose last point is repeated up to number 30. Its backup needs the objects from 3 on."""
     s3.load(GOLDEN_CHANGES)
     objects = open_objects(LOCATION)
     changes = StoredChanges(objects)
@@ -85,8 +85,8 @@ def long_series(small_batches, s3):
     header = changes.header(stored[-1])
     for number in range(len(stored) + 1, 31):
         new = stored[-1]._replace(number=number, taken_ms=stored[-1].taken_ms + 1)
-        mark = replace(header.mark, first=number)
-        chunks = encode_object(replace(header, name=new.stem, previous=stored[-1].name, mark=mark), [])
+        point = replace(header.point, first=number)
+        chunks = encode_object(replace(header, name=new.stem, previous=stored[-1].name, point=point), [])
         stored.append(sized(new, chunks))
         s3.put(f"kv/{stored[-1].name}", b"".join(chunks))
     return objects, stored
@@ -141,8 +141,8 @@ def age(s3):
         return AgedNames(real(prefix), last.series) if f"kv/{last.name}".startswith(prefix) else real(prefix)
 
     def encoded(stored, previous=""):
-        mark = replace(header.mark, first=stored.number, documents={}, documents_in="")
-        return encode_object(replace(header, name=stored.stem, previous=previous, mark=mark), [])
+        point = replace(header.point, first=stored.number, documents={}, documents_in="")
+        return encode_object(replace(header, name=stored.stem, previous=previous, point=point), [])
 
     def create_when_read(method, key):
         if method == "LIST":

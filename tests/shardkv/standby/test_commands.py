@@ -325,9 +325,9 @@ def test_a_promotion_stops_at_its_limit_and_can_be_repeated(s, capsys):
 def test_a_promotion_warns_of_a_source_that_runs_and_of_an_old_moment(s):
     site = s.west.admin._site(None)
     source = StandbySource(site.cluster, s.location)
-    first = source.last_marks()
+    first = source.last_points()
     s.moment()
-    [warning] = _source_warnings(source, first, source.last_marks(), is_rehearsal=False)
+    [warning] = _source_warnings(source, first, source.last_points(), is_rehearsal=False)
     assert "may still be running" in warning
     old = dataclasses.replace(first, taken_ms=first.taken_ms - 7_200_000)
     [warning] = _source_warnings(source, old, old, is_rehearsal=False)

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from shardkv.backup.location.changes_format import Mark, MarkedRole
+from shardkv.backup.location.changes_format import RecordedRole, RestorePoint
 from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, _decode
@@ -125,7 +125,7 @@ FIELDS_AFTER_0_8_0 = {
     },
     StandbySummary: {"upstream": GOLDEN_UPSTREAM, "unfollowed": ["logs"], "early": GOLDEN_EARLY, "is_held": True},
     StandbyAge: {"age_ms": 700, "at_ms": 8},
-    MarkedRole: {
+    RecordedRole: {
         "changes": 3,
         "state": "superseded",
         "is_rehearsal": True,
@@ -136,7 +136,14 @@ FIELDS_AFTER_0_8_0 = {
         "promotion": {"id": "0a", "term": 7, "origins": [], "is_dismissed": True, "unseen": ["north"]},
         "upstream": GOLDEN_UPSTREAM,
     },
-    Mark: {"backup": "000001-20270131T120000Z", "first": 1, "term": 2, "keyspaces": {}, "revision": 4, "source_ms": 5},
+    RestorePoint: {
+        "backup": "000001-20270131T120000Z",
+        "first": 1,
+        "term": 2,
+        "keyspaces": {},
+        "revision": 4,
+        "source_ms": 5,
+    },
     SeriesEnd: {
         "name": "changes/000001-20270131T120000Z.3/000000002-1798711477385-1798711482885.1082",
         "backup": "000001-20270131T120000Z",

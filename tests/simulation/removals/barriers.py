@@ -83,7 +83,7 @@ BARRIER_REMOVALS = {
     "T19/barrier": ("router_dies_during_a_barrier", "blocks writes", (WriteBarrier.take, "(HOLD_S,", "(60,")),
 }
 
-LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
+LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_restore_point_and_its_changes"
 SUFFERED = "has suffered"
 IDLE, LOST_CACHE = "idle_times_are_restored", "keyspace_is_unavailable_and_another_is_created"
 DROPS, WRONG_DROP, WAITS = "moments_lie_between_drops", "wrong about a drop", "waits for the data of others"
@@ -103,13 +103,13 @@ FOLLOW_REMOVALS = {
         (SeriesWriter.can_continue, "header.identities == {self.keyspace: self.identity} and ", ""),
         (SeriesWriter.resume, "header.cursors[self.keyspace]", "self._cursor"),
     ),
-    "F2/barrier": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
+    "F2/barrier": ("restore_point_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
     "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
-    "F3/mark": (BETWEEN, "after its mark", (ChangesReplay._add, " <= marked.at(token)", "")),
+    "F3/point": (BETWEEN, "after its restore point", (ChangesReplay._add, " <= point_versions.at(token)", "")),
     "F3/backup": (
         "backup_is_taken_while_follow_is_down",
         LACKS,
-        (StoredChanges._first_needed, "bisect_left(marks, 1, key=is_later)", "len(marks)"),
+        (StoredChanges._first_needed, "bisect_left(points, 1, key=is_later)", "len(points)"),
     ),
     "F4/deletes": ("prefix_is_put_back", "wrong keys", (restore_differences, "writes.delete(new[0])", "pass")),
     "F4/prefix": ("prefix_is_put_back", "wrong keys", (restore_differences, "(current, prefix)", '(current, b"")')),
@@ -128,7 +128,7 @@ FOLLOW_REMOVALS = {
     "F5/versions": (
         IDLE,
         LACKS,
-        (SeriesWriter.store_moment, " and before.keyspaces == mark.keyspaces", ""),
+        (SeriesWriter.store_moment, " and before.keyspaces == point.keyspaces", ""),
         (SeriesWriter.store_moment, "first=before.first", "first=before.first, keyspaces=before.keyspaces"),
         (SeriesWriter.store_moment, " and not has_moved", ""),
     ),
@@ -180,12 +180,12 @@ FOLLOW_REMOVALS = {
     "F13": (
         "writers_are_faster_than_follow",
         "during a burst",
-        (SeriesWriter._catch_up, "_has_passed(page, marked)", "False"),
+        (SeriesWriter._catch_up, "_has_passed(page, point_versions)", "False"),
     ),
     "F13/passed": (
         "writers_are_faster_than_follow",
         LACKS,
-        (SeriesWriter._catch_up, "_has_passed(page, marked)", "True"),
+        (SeriesWriter._catch_up, "_has_passed(page, point_versions)", "True"),
     ),
     "F14": (DROPS, "started over", (HistoryReader.follow, "request.with_drops", "False")),
     "F14/tables": (DROPS, WRONG_DROP, (ChangesReplay._replayed, "left.clipped(drop.start, drop.stop)", "left")),

@@ -32,8 +32,8 @@ MEMBER_REMOVALS = {
         "the power loss took",
         (Pins._sync, "elif store.log.segment.needs_sync", "elif False"),
     ),
-    "synced-barrier/mark": (
-        "power_fails_after_the_mark_of_a_moment",
+    "synced-barrier/restore-point": (
+        "power_fails_after_a_restore_point",
         "the power loss took",
         (PrimaryPins.resume, "if self._request.is_mark", "if False"),
     ),

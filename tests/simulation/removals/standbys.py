@@ -39,11 +39,11 @@ _PROGRAMS, _READ = "programs_try_to_change_a_standby", "standby_is_read_within_a
 _HALF, _RETURN = "source_and_applier_are_lost_within_a_moment", "source_returns_after_a_promotion"
 _REHEARSAL, _SWITCH = "standby_rehearses_and_is_promoted_from_a_copy", "sites_switch_there_and_back"
 _NOT_UNDONE = note_undone, "is_undone = True", "is_undone = False"
-_SKIP_GAP = "setattr(position, 'mark' if position.mark else 'copy', end.name)"
+_SKIP_GAP = "setattr(position, 'point' if position.point else 'copy', end.name)"
 _LAST_WAIT = (
-    "self._freeze(theirs)\n            _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)"
+    "self._freeze(theirs)\n            _wait_for_points(theirs, applier.source, applier.catch_up, self._limit.check)"
 )
-_BY_MARKS = "source_sees_a_promotion_only_in_the_changes_of_the_other_site"
+_BY_POINTS = "source_sees_a_promotion_only_in_the_changes_of_the_other_site"
 _UNTOLD, _TWO = "promotion_without_the_location_is_repeated", "two_standbys_are_promoted_and_one_is_withdrawn"
 _CHAIN, _CHAIN_AGE = "standby_of_a_standby_is_promoted", "source_of_a_standby_stops_following_its_own_source"
 _CLOCK_AHEAD, _LATE = "clock_of_the_standby_was_ahead", "objects_arrive_late_and_in_any_order"
@@ -63,7 +63,7 @@ STANDBY_REMOVALS = {
         DIFFERS,
         (Applier._plan, "position.copy = end.name", _SKIP_GAP),
     ),
-    "Y1/loss": ("standby_loses_a_disk", DIFFERS, (Applier._check_identity, 'mark="", ', "")),
+    "Y1/loss": ("standby_loses_a_disk", DIFFERS, (Applier._check_identity, 'point="", ', "")),
     "Y2": (_PROGRAMS, CHANGED, (Committer._commit, "refuse_others(self.role, items)", "items")),
     "Y2/commands": (_PROGRAMS, CHANGED, (roles.check_writer, "raise role.refusal()", "pass")),
     "Y2/id": (
@@ -128,7 +128,7 @@ STANDBY_REMOVALS = {
         BOTH,
         (PeerMonitor._fetch_role, " or role.changes == end.role_changes", ""),
     ),
-    "Y7/marks": (_BY_MARKS, BOTH, (PeerMonitor.read_location, "self._heed_promotion(", "(")),
+    "Y7/points": (_BY_POINTS, BOTH, (PeerMonitor.read_location, "self._heed_promotion(", "(")),
     "Y7/owed": (
         "record_of_a_promotion_can_be_written_only_later",
         BOTH,
@@ -136,7 +136,7 @@ STANDBY_REMOVALS = {
     ),
     "Y7/untold": (_UNTOLD, "without the location has", (PeerMonitor._heed_promotion, "claim.stops", "True")),
     "Y7/chain": (_CHAIN, BOTH, (promotion._new_claim, "upstream.origins", "upstream.origins[:1]")),
-    "Y7/accepted": (_BY_MARKS, ACCEPTED, (role_changes.reopen, "if each.term]", "if False]")),
+    "Y7/accepted": (_BY_POINTS, ACCEPTED, (role_changes.reopen, "if each.term]", "if False]")),
     "Y7/unread": (
         "source_is_reopened_before_it_has_read_a_record",
         ACCEPTED,
@@ -163,13 +163,13 @@ STANDBY_REMOVALS = {
         OLD,
         (creating.create, "_withdraw(", "("),
     ),
-    "Y7/withdrawn-marks": (
-        "promotion_is_withdrawn_but_its_last_marks_remain",
+    "Y7/withdrawn-points": (
+        "promotion_is_withdrawn_but_its_last_restore_points_remain",
         OLD,
         (creating._withdraw, "ours.promotion_locations", "[]"),
     ),
     "Y7/followed-late": (
-        "promotion_is_withdrawn_but_its_last_marks_remain",
+        "promotion_is_withdrawn_but_its_last_restore_points_remain",
         OLD,
         (RoleDocument.lacks_location, " or self.promotion", ""),
     ),
@@ -236,7 +236,7 @@ STANDBY_REMOVALS = {
         "twice",
         (ClusterBond.check_repeats, "self.moved_at >= started", "False"),
     ),
-    "Y11": (_BY_MARKS, HIDES, (PeerMonitor.read_location, "self._note_state(", "(")),
+    "Y11": (_BY_POINTS, HIDES, (PeerMonitor.read_location, "self._note_state(", "(")),
     "Y11/second": (_TWO, "does not name", (promotion_records.siblings_in, "not is_past(each)", "False")),
     "Y11/first": (_TWO, HIDES, (PeerMonitor.read_location, "self._read_siblings(", "(")),
     "Y12": ("follow_stops_with_its_clock_ahead", LOW, (role_status._site, "summary.age_ms or 0", "0")),
@@ -288,8 +288,8 @@ STANDBY_REMOVALS = {
         "No site",
         (creating.create, "check.check_deletion()", "pass"),
     ),
-    "Y14/old-marks": (
-        "source_is_told_to_follow_old_marks_of_its_standby",
+    "Y14/old-points": (
+        "source_is_told_to_follow_old_restore_points_of_its_standby",
         "No site",
         (OverwriteCheck._check_followed_source, "if not self._are_fresh:", "if False:"),
     ),
@@ -343,7 +343,7 @@ STANDBY_REMOVALS = {
         (
             divergence_check.reason_to_pause,
             'history == "forked"',
-            "history == 'forked' and not _continues_a_series(positions, marks)",
+            "history == 'forked' and not _continues_a_series(positions, points)",
         ),
         _NOT_UNDONE,
     ),
@@ -357,7 +357,7 @@ STANDBY_REMOVALS = {
     "Y20/lasting": (
         "pause_outlasts_the_series_that_was_undone",
         GIVEN_UP,
-        (note_undone, "if marks.undone and", "position.is_undone = False\n        if marks.undone and"),
+        (note_undone, "if points.undone and", "position.is_undone = False\n        if points.undone and"),
     ),
     "Y20/skipped": (
         "running_source_is_put_back_at_once_and_takes_writes",

@@ -206,7 +206,7 @@ def moments_lie_between_drops():
 
 
 def drop_is_the_only_change_after_a_backup():
-    """All later marks have the versions of that backup."""
+    """All later restore points have the versions of that backup."""
     story, db = _story()
     _write(db, len(KEYS))
     story.operations.following.run(0.1)

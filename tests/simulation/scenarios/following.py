@@ -34,8 +34,8 @@ def writes_come_during_the_first_backup():
     return s.end()
 
 
-@network.without_slow_messages()  # the mark must come before the transaction
-def transaction_comes_between_a_mark_and_its_changes():
+@network.without_slow_messages()  # the restore point must come before the transaction
+def transaction_comes_between_a_restore_point_and_its_changes():
     """The changes of `a` are read before it, and those of `b` after it."""
     s = Stage()
     following, writer = s.story.operations.following, Sender(s.node_of(s.a))
@@ -51,11 +51,11 @@ def transaction_comes_between_a_mark_and_its_changes():
     following.run(0.1)
     early, *halves = _restored(s, [*following.moments][before], s.a + b"early", s.a, s.b)
     expect(early == b"1", "A moment lacks a write.")
-    expect(halves == [None, None], f"A moment has rows from after its mark: {halves}")
+    expect(halves == [None, None], f"A moment has rows from after its restore point: {halves}")
     return s.end()
 
 
-def mark_comes_between_commit_and_finish():
+def restore_point_comes_between_commit_and_finish():
     s = Stage()
     following = s.story.operations.following
     following.run(0.1)
@@ -324,7 +324,7 @@ def scratch_is_moved_split_and_merged():
     return s.end()
 
 
-def shard_fails_after_a_mark_while_others_are_written_to():
+def shard_fails_after_a_restore_point_while_others_are_written_to():
     """Their changes must not count as progress, or `follow` would neither report the failure nor stop."""
     s = Stage()
     following, writer = s.story.operations.following, Sender(s.node_of(s.a))

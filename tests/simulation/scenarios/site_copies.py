@@ -104,7 +104,7 @@ def running_source_is_put_back_to_just_before_a_new_keyspace():
 
 
 def source_is_put_back_by_many_revisions():
-    """The last marks of the old history then look newer than those of the new one."""
+    """The last restore points of the old history then look newer than those of the new one."""
 
     def change():
         for number in range(40):
@@ -172,7 +172,7 @@ def source_is_put_back_to_before_a_switch():
 
 
 def former_source_rehearses_right_after_a_switch():
-    """It has not seen a mark of its successor yet."""
+    """It has not seen a restore point of its successor yet."""
     s = Sites(is_small=True)
     s.prepare_switch()
     s.east.cluster.observers.append(lambda _, after: after.role.is_standby and s.west.follower.kill())

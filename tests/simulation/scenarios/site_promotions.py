@@ -73,14 +73,14 @@ def source_sees_a_promotion_only_in_the_changes_of_the_other_site():
 
 
 def source_sees_a_promotion_in_a_location_that_always_lags():
-    """As in a bucket that is a replica of another: when the source asks for the newest mark, that has not arrived."""
+    """As in a bucket that is a replica of another: when the source asks for the newest point, that has not arrived."""
     s = Sites(is_small=True)
     s.prepare_switch()
     s.east.follower.kill()
     late = LateLocations(delay_s=lambda: 3)
     late.is_late = True
     s.west.admin.promote_standby()
-    for number in range(28):  # each moment then has a new mark
+    for number in range(28):  # each moment then has a new restore point
         s.west.db.put("key", str(number))
         scheduler.run(0.25)
     expect(s.east.state == "superseded", BOTH)
@@ -88,7 +88,7 @@ def source_sees_a_promotion_in_a_location_that_always_lags():
     return s
 
 
-def _with_last_marks_of_a_promotion():
+def _with_last_restore_points_of_a_promotion():
     """The source has heard nothing of it. The `follow` of the promoted site has started only afterwards."""
     s = Sites(is_small=True)
     s.east.follower.kill()
@@ -110,13 +110,13 @@ def _expect_withdrawal(s):
     return s
 
 
-def promotion_is_withdrawn_but_its_last_marks_remain():
-    s = _with_last_marks_of_a_promotion()
+def promotion_is_withdrawn_but_its_last_restore_points_remain():
+    s = _with_last_restore_points_of_a_promotion()
     return _expect_withdrawal(s)
 
 
 def withdrawal_is_interrupted_and_repeated():
-    s = _with_last_marks_of_a_promotion()
+    s = _with_last_restore_points_of_a_promotion()
     loop = start_program("create", lambda: _withdraw(s, s.west.new_admin()))
     s.wait(lambda: s.west.state == "frozen")
     loop.kill()
@@ -124,7 +124,7 @@ def withdrawal_is_interrupted_and_repeated():
 
 
 def promotion_is_withdrawn_after_a_failed_switch():
-    s = _with_last_marks_of_a_promotion()
+    s = _with_last_restore_points_of_a_promotion()
     s.west.follow()
     north = s.add_north(s.west)
     north.follow()
@@ -382,7 +382,7 @@ def site_that_has_taken_over_is_told_to_follow_its_stopped_source():
 
 
 def site_that_has_taken_over_is_told_to_follow_its_new_standby():
-    """Only the marks that the command waits for show that the east has become a standby."""
+    """Only the restore points that the command waits for show that the east has become a standby."""
     s = Sites(is_small=True)
     s.west.follow()
     s.west.admin.promote_standby()

@@ -81,7 +81,7 @@ def source_of_a_standby_stops_following_its_own_source():
     s.wait(lambda: "second" in north.cluster.topology.keyspaces)
     state_at = copies._state_at
     with patch.object(
-        copies, "_state_at", lambda saved, name, mark: state_at(saved, name, mark) if name == "second" else None
+        copies, "_state_at", lambda saved, name, point: state_at(saved, name, point) if name == "second" else None
     ):
         s.west.admin.create_standby(s.east.location, replace=True)
         scheduler.run(8)

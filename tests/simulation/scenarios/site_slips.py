@@ -63,7 +63,7 @@ def emptied_source_is_made_an_ordinary_cluster():
 
 def source_is_emptied_to_follow_its_own_standby_unknowingly():
     """The operator overrides the refusal. The standby's `follow` then starts, and closes a circle."""
-    s = _with_old_marks_of_the_standby()
+    s = _with_old_restore_points_of_the_standby()
     stored = s.east.contents()
     s.east.admin.create_standby(s.west.location, replace=True, accept_no_writable_site=True)
     s.east.apply()
@@ -73,7 +73,7 @@ def source_is_emptied_to_follow_its_own_standby_unknowingly():
     return s
 
 
-def _with_old_marks_of_the_standby():
+def _with_old_restore_points_of_the_standby():
     s = Sites(is_small=True, applies=False)
     s.west.admin.cancel_standby()
     s.west.follow()
@@ -85,8 +85,8 @@ def _with_old_marks_of_the_standby():
     return s
 
 
-def source_is_told_to_follow_old_marks_of_its_standby():
-    s = _with_old_marks_of_the_standby()
+def source_is_told_to_follow_old_restore_points_of_its_standby():
+    s = _with_old_restore_points_of_the_standby()
     _expect_refused(s.east, s.west)
     return s
 
@@ -119,14 +119,14 @@ def standby_follows_its_source_to_a_successor():
     return s
 
 
-def old_marks_give_no_advice_after_a_switch():
+def old_restore_points_give_no_advice_after_a_switch():
     s = Sites(is_small=True)
     s.prepare_switch()
     s.west.follower.kill()
     try:
         s.east.admin.create_standby(s.west.location, replace=True)
     except InvalidArgument as error:
-        expect("on the other cluster" not in error.hint, "Old marks have given advice.")
+        expect("on the other cluster" not in error.hint, "Old restore points have given advice.")
     expect(s.east.state == "writable", NO_SITE)
     return s
 

@@ -34,13 +34,13 @@ def power_fails_after_a_backup():
     return story
 
 
-def power_fails_after_the_mark_of_a_moment():
+def power_fails_after_a_restore_point():
     story = _begin()
     with Client(ROUTERS, timeout=10) as db:
         db.put("unsynced", "value")
-        take_snapshot(story.admin._for_backup(0, None), ["default"], is_mark=True).close()
+        take_snapshot(story.admin._for_backup(0, None), ["default"], is_restore_point=True).close()
         _cut_power(story.cluster)
-        expect(db.pop("unsynced"), "The mark includes a row that the power loss took.")
+        expect(db.pop("unsynced"), "The restore point includes a row that the power loss took.")
     return story
 
 

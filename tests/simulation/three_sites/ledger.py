@@ -1,7 +1,7 @@
 """`PromotionLedger`: what an observer knows of the promotions, from the commands and from the changes of roles.
 
 It never reads the fields by which the product identifies promotions. Where timing leaves a case open, such as a
-takeover at marks that may not show a promotion yet, the source may stop or not.
+takeover at restore points that may not show a promotion yet, the source may stop or not.
 """
 
 import json
@@ -17,7 +17,7 @@ from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import note
 
 NOTICE_S = 4 + LATE_S_MAX
-"""By when a `follow` or `run` that works has acted on a record or a mark."""
+"""By when a `follow` or `run` that works has acted on a record or a restore point."""
 
 
 @dataclass(eq=False)
@@ -54,7 +54,7 @@ class SeenPromotion:
     may_be_back: bool = False
     """Whether its cluster has been put back to a snapshot, which may have it."""
     is_forgotten: bool = False
-    """Whether 0.8.0 has since stored the role of its cluster. Only its records show it then, and no marks."""
+    """Whether 0.8.0 has since stored the role of its cluster. Only its records show it then, and no restore points."""
     is_switch: bool = False
 
 
@@ -96,7 +96,7 @@ class PromotionLedger:
     # What the operator does
 
     def start_promotion(self, site, *, is_old=False, stops=True, is_switch=False):
-        others = {each.id for each in self.sites} - {site.id}  # its marks may show any earlier chain
+        others = {each.id for each in self.sites} - {site.id}  # its restore points may show any earlier chain
         self.running = SeenPromotion(site, is_old, stops, others, site.role.peer, scheduler.peek(), self.has_copies)
         self.running.is_switch = is_switch
         self.promotions.append(self.running)
@@ -148,7 +148,7 @@ class PromotionLedger:
         self._have_accepted.add(site)
         for promotion in self.promotions:
             promotion.open_for.add(site), promotion.due_again_for.discard(site)
-        if is_old:  # the rule of 0.8.0 also ignores later promotions, until they have seen a new mark
+        if is_old:  # the rule of 0.8.0 also ignores later promotions, until they have seen a new restore point
             site.has_old_rule = True
             if (own := self.own_promotion(site)) is not None:
                 own.is_forgotten = True
