@@ -12,7 +12,7 @@ This package does the I/O for the decisions of `shardkv.control`. The stored doc
     founding                          sizes a new cluster for the nodes of its first machines
     registration, replacement         register the start of a node
     control_loop, report_poller       elect a leader, which polls the nodes and runs the controller
-    admin_handlers, own_pauses        the admin commands and queries; a status that allows for its own delays
+    admin_handlers, pause_detector    the admin commands and queries; a status that allows for its own delays
     removals                          what they have removed lately
     backups, monitoring, access_states
                                       those of them for backups, monitoring and users

@@ -63,7 +63,7 @@ from shardkv.servers.metadata.monitoring import (
     script_warnings,
     slow_requests,
 )
-from shardkv.servers.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses, without_blame
+from shardkv.servers.metadata.pause_detector import STARVED_S, has_silent_peers, with_pauses, without_blame
 from shardkv.servers.metadata.removals import REMOVING_VERBS, remembered
 from shardkv.servers.metadata.report_poller import NodeReports
 from shardkv.servers.metadata.store import steady_ms, wall_ms
