@@ -12,8 +12,8 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from shardkv.cli.loadgen.apart import run_load
 from shardkv.cli.loadgen.load import Figures, Load, LoadTarget
+from shardkv.cli.loadgen.subprocess_runner import run_load
 from shardkv.cli.options import ClientOptions
 from shardkv.client.core.target import Target, to_target
 from shardkv.errors import InvalidArgument

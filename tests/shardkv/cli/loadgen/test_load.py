@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from shardkv.cli.loadgen.apart import run_load
 from shardkv.cli.loadgen.generator import generate
 from shardkv.cli.loadgen.histogram import STEP_BITS, STEPS, LatencyHistogram
 from shardkv.cli.loadgen.load import Figures, Load, LoadTarget
+from shardkv.cli.loadgen.subprocess_runner import run_load
 from shardkv.errors import Overloaded
 from tests.shardkv.cli.loadgen.small_server import SmallServer
 
