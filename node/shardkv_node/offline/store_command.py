@@ -11,12 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
+lazy import msgspec
 
 from shardkv.base.units import counted
 from shardkv.errors import StorageError
-from shardkv_node.shard_changes.lost_shards import keeps_deletes
-from shardkv_node.state_files import read_topology
 lazy from shardkv_node.engine.files.vfs import OsVfs
 lazy from shardkv_node.engine.manifest.identity import read_identity
 lazy from shardkv_node.engine.tables.format import FORMAT_VERSION
@@ -26,6 +24,8 @@ lazy from shardkv_node.engine.tools.repair import put_in_place, repair_store
 lazy from shardkv_node.engine.tools.store_paths import StoreKind, find_store, find_target, offline
 lazy from shardkv_node.engine.tools.verify import verify_file, verify_store
 lazy from shardkv_node.replication.offline import mark_repaired, verify_log
+lazy from shardkv_node.shard_changes.lost_shards import keeps_deletes
+lazy from shardkv_node.state_files import read_topology
 lazy from shardkv_node.transactions.offline import unfinished_transactions
 
 DAMAGED = 1
@@ -347,7 +347,7 @@ def _pairs(facts: dict[str, Any]) -> str:
 
 
 def kept_deletes(store: str) -> Callable[[bytes], bool]:
-    """Return whether the tablet with a label must, by the topology that its node has saved."""
+    """Return a test of whether the tablet with a label must keep its deletes, since its shard has lost data (F8)."""
     try:
         saved = read_topology(Path(store).absolute().parent)
     except msgspec.MsgspecError, StorageError:
