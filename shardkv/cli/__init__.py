@@ -11,7 +11,7 @@
     loadgen                         the load generator of `bench`
     terminal, progress              safe output of stored bytes; progress bars
     screen                          shortens output to the size of a terminal
-    closed_streams, ending_signals  closed standard streams; cleaning up at a signal
+    ending_signals                  cleaning up at a signal
 
 Invariants: a module is loaded only when its command is called, so `shardkv --help` stays fast. With --json, stdout has
 nothing but JSON. Commands, options, exit codes and JSON fields are public: add, but never remove.

@@ -12,18 +12,17 @@ import sys
 from collections.abc import Container
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NoReturn
 lazy from difflib import get_close_matches
 
 import click
 
 from shardkv import __version__
-from shardkv.cli.closed_streams import replace_closed_streams
 from shardkv.cli.command_line import CommandLine
 from shardkv.cli.json_output import OUTPUT, JsonOutput, current_output
 from shardkv.cli.options import keyspaces
 from shardkv.cli.terminal import echo
-from shardkv.errors import ConditionFailed, ConfigError, RequestError, ShardKVError
+from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, RequestError, ShardKVError
 lazy from shardkv.base.kernels import why_uncompiled
 lazy from shardkv.base.this_machine import for_sudo
 lazy from shardkv.cli.completion import answer
@@ -274,3 +273,45 @@ def exit_code(error: ShardKVError) -> int:
     if isinstance(error, ConditionFailed):
         return NOT_FOUND
     return USAGE if isinstance(error, RequestError | ConfigError) else UNAVAILABLE
+
+
+class ClosedStream(io.BufferedIOBase):
+    """Refuses reads, and discards writes: output that is lost must not stop a command halfway."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self.lost_output = False
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def readable(self) -> bool:
+        return True
+
+    writable = readable
+
+    def read(self, size: int | None = -1) -> NoReturn:
+        raise InvalidArgument("Standard input is closed.", hint="Redirect it from a file or a pipe.")
+
+    read1 = read
+
+    def write(self, data: Any) -> int:
+        self.lost_output |= len(data) > 0
+        return len(data)
+
+
+def replace_closed_streams() -> ClosedStream | None:
+    """Replace the standard streams that were closed at the start, as by `>&-`. Python sets those to None.
+
+    Returns the stand-in for standard output, if it needed one.
+    """
+    names = ("stdin", "stdout", "stderr")
+    streams: dict[str, Any] = {name: ClosedStream(at) for at, name in enumerate(names) if getattr(sys, name) is None}
+    if not streams:
+        return None
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # otherwise a socket or a file gets its number
+        os.set_inheritable(descriptor, True)  # noqa: FBT003
+    os.close(descriptor)
+    for name, stream in streams.items():
+        setattr(sys, name, io.TextIOWrapper(stream, "utf-8", "backslashreplace"))
+    return streams.get("stdout")
