@@ -1,6 +1,6 @@
 """`shardkv web`: a read-only status page and Prometheus metrics for a whole cluster. See docs/monitoring.md.
 
-    process, connections, login, app  the server and its routes
+    process, login, app               the server and its routes
     collector                         takes a `ClusterSample` from the metadata and from every process
     queue_survey, queue_figures       count the jobs of the queues, and hide their names from some viewers
     client_survey                     fetches the busiest clients

@@ -8,13 +8,13 @@ import ssl
 import pytest
 import uvicorn
 
-from shardkv.servers.web.connections import WebConnections
+from shardkv.servers.web.process import WebConnections
 from tests.worlds.secure import Pki
 
 
 @pytest.mark.parametrize(("secure", "start"), [(False, b""), (False, b"GET / HTTP/1.1\r\n"), (True, b"\x16\x03")])
 async def test_idle_connections_are_closed_and_a_slow_answer_is_not(tmp_path, monkeypatch, secure, start):
-    monkeypatch.setattr("shardkv.servers.web.connections.CONNECTIONS_MAX", 4)
+    monkeypatch.setattr("shardkv.servers.web.process.CONNECTIONS_MAX", 4)
     pki, asked, proceed = Pki(tmp_path), asyncio.Event(), asyncio.Event()
 
     async def app(scope, receive, send):
