@@ -4,7 +4,7 @@ This package does the I/O for the decisions of `shardkv.control`. The stored doc
 
     store                             the interface: entries with revisions, and transactions that compare them
     sqlite_store                      the store of a cluster on one machine
-    etcd, etcd_gateway, etcd_members  the store of a cluster on several machines
+    etcd, etcd_gateway                the store of a cluster on several machines
     etcd_certificates                 when those of its members expire
     service, client                   serve the store to the other processes, and follow it there
     digest, meta_addresses            the checksum of a store; where the metadata processes listen
