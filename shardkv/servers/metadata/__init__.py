@@ -5,7 +5,6 @@ This package does the I/O for the decisions of `shardkv.control`. The stored doc
     store                             the interface: entries with revisions, and transactions that compare them
     sqlite_store                      the store of a cluster on one machine
     etcd, etcd_gateway                the store of a cluster on several machines
-    etcd_certificates                 when those of its members expire
     service, client                   serve the store to the other processes, and follow it there
     digest, meta_addresses            the checksum of a store; where the metadata processes listen
     peers_file                        where a machine remembers their new addresses

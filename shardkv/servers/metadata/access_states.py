@@ -1,15 +1,17 @@
 """Asks the processes of a cluster whether a change of users has reached them, and about their credentials."""
 
 import asyncio
-from collections.abc import Callable
+import ssl
+from collections.abc import Callable, Sequence
 from time import monotonic
 
 from shardkv.base.secret_file import SecretFile
 from shardkv.control.status.secret_change import with_old_secret
 from shardkv.errors import ShardKVError
-from shardkv.servers.metadata.etcd_certificates import member_expiries
 from shardkv.servers.metadata.meta_addresses import registered_metas
 from shardkv.servers.metadata.store import StoreSpec, StoreView
+from shardkv.transport.address import Address, format_address
+from shardkv.transport.certificate_check import NO_CHECK_TIME, expiry_of, new_context
 from shardkv.transport.loop import Tasks
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
@@ -19,6 +21,7 @@ ANSWER_TIMEOUT_S = 1.0
 CERTIFICATES_CACHE_S = 5.0
 LATE_ANSWER_S = 10.0
 """A process that misses ANSWER_TIMEOUT_S gets this long in the background. Its answer then counts for as long."""
+TIMEOUT_S = 1.5
 
 
 class AccessStates:
@@ -126,3 +129,44 @@ class AccessStates:
             return AccessState.decode(reply)
         except ShardKVError:
             return None
+
+
+async def member_expiries(endpoints: Sequence[Address], tls_files: tuple[str, str, str]) -> dict[str, int]:
+    """Return when the certificate of each member of etcd expires, as a Unix time, by "etcd at ADDRESS".
+
+    This also works after they have expired. A member that does not answer is left out.
+    """
+    ca_file, cert_file, key_file = tls_files
+    context = new_context(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= NO_CHECK_TIME  # nothing is sent on these connections
+    try:
+        context.load_verify_locations(ca_file) if ca_file else context.load_default_certs()
+        if cert_file:
+            context.load_cert_chain(cert_file, key_file, password="")
+    except OSError:  # the files are just being replaced
+        return {}
+    expiries = await asyncio.gather(*(_expiry_at(endpoint, context) for endpoint in endpoints))
+    return {
+        f"etcd at {format_address(*endpoint)}": expiry
+        for endpoint, expiry in zip(endpoints, expiries, strict=True)
+        if expiry is not None
+    }
+
+
+async def _expiry_at(endpoint: Address, context: ssl.SSLContext) -> int | None:
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            _, reader = await asyncio.get_running_loop().create_connection(_ExpiryReader, *endpoint, ssl=context)
+    except OSError:
+        return None
+    return reader.expiry
+
+
+class _ExpiryReader(asyncio.Protocol):
+    """Reads the certificate right after the handshake: etcd then closes the connection if ours has expired."""
+
+    expiry: int | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.expiry = expiry_of(transport.get_extra_info("ssl_object").getpeercert(binary_form=True))
+        transport.close()
