@@ -107,7 +107,7 @@ def delete_unused_pending(store: RawStore, table: TableSchema[Any]) -> None:
         if prefix is None:  # a key of another program
             start = keys[0] + b"\0"
             continue
-        transforms = read_copy(store, table).definition.history.readings  # after the key, so no older
+        transforms = (read_copy(store, table)).definition.history.readings  # after the key, so no older
         if prefix not in [table.keys.pending(each.notes) for each in transforms.values()]:
             store.delete_range(prefix=prefix)
         start = next_prefix(prefix) or b""
