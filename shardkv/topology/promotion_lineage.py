@@ -79,7 +79,7 @@ SEEN = "seen"
 
 
 class Rival(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Another cluster that takes writes, or may."""
+    """A conflicting primary site: another cluster that takes writes, or may."""
 
     cluster_id: str
     evidence: str

@@ -1,4 +1,4 @@
-"""Sizes a new cluster for the nodes of all its first machines, which are set up one after the other.
+"""Bootstrap: sizes a new cluster for the nodes of all its first machines, which are set up one after the other.
 
 Each metadata process stores the number of nodes on its machine. The cluster is created once all have done so.
 An adopted cluster is never created: its metadata processes wait until it is copied into their store.
