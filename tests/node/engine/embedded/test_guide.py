@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from shardkv import Client
+from shardkv_node.engine import Engine
+
 GUIDE = Path(__file__).parents[4] / "docs" / "embedded.md"
 
 
@@ -17,3 +20,10 @@ def test_the_sessions_of_the_guide_are_true(tmp_path: Path, monkeypatch: pytest.
     said: list[str] = []
     outcome = doctest.DocTestRunner(verbose=False).run(session, out=said.append)
     assert not outcome.failed, "".join(said)
+
+
+def test_the_guide_names_the_calls_that_an_engine_lacks() -> None:
+    (listed,) = re.findall(r"(?s)has every call of .*? except (.*?)\. ", GUIDE.read_text(encoding="utf-8"))
+    absent = {name for name in dir(Client) if not name.startswith("_") and not hasattr(Engine, name)}
+    always_refused = {"topic", "subscribe"}
+    assert set(re.findall(r"`(\w+)`", listed)) == absent | always_refused
