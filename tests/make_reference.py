@@ -53,7 +53,7 @@ ARGUMENT_TYPES = {
     "Text": "`str`, `bytes`, `bytearray` or `memoryview`. A string is encoded as UTF-8.",
     "Ttl": "A duration, as a number of seconds or a `timedelta`.",
     "When": "A `datetime`, a `timedelta` before now, or [a time as text](backup-rules.md#times).",
-    "WhenFull": '`"refuse"` or `"evict"`; see [Limits](limits.md#maximum-sizes-and-caches).',
+    "WhenFull": '`"refuse"` or `"evict"`; see [Maximum sizes and caches](caches.md).',
 }
 """The names in signatures that a program cannot import."""
 FIELD_TYPES = {"Action": "str", "TopologyBound": "int | bytes", "builtins.bytes": "bytes"}
@@ -91,7 +91,8 @@ VARIABLES = {
     "SHARDKV_S3_BUCKET_AWS_...": "An `AWS_` variable for only one bucket of [backups](backup.md).",
     "SHARDKV_ZONE": "The default of `--zone` for a node, router or metadata process.",
     "SHARDKV_MACHINE": "The machine of a router or metadata process whose address does not show it, as in a container.",
-    "SHARDKV_NODE_MEMORY_BYTES": "The [memory](platforms.md) that a node may plan with, as a number without a unit.",
+    "SHARDKV_NODE_MEMORY_BYTES": "The [memory](capacity.md#the-memory-of-a-node) that a node may plan with, as a "
+    "number without a unit.",
     "SHARDKV_ROUTER_MEMORY_BYTES": "Lowers the memory that a router plans with.",
     "SHARDKV_NODE_HANDOVER_SECONDS": "How long a stopping node tries to hand over its shards. Default: 3.",
     "SHARDKV_PURE_PYTHON": "1 turns off the [compiled modules](platforms.md), also during `pip install`.",

@@ -119,7 +119,7 @@ def main(arguments: list[str] | None = None) -> int:
     if failed:
         print(f"These sections failed, and keep their old text: {' '.join(failed)}", file=sys.stderr)
     elif output == PAGE:
-        print("Now check the figures that README.md and docs/limits.md derive from the page.")
+        print("Now check the figures that README.md and docs/capacity.md derive from the page.")
     return 1 if failed else 0
 
 

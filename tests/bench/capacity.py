@@ -1,4 +1,4 @@
-"""The calls per second of one fully used node: `python -m tests.bench.capacity`. Needs root. docs/limits.md cites it.
+"""The calls per second of one fully used node: `python -m tests.bench.capacity`, for docs/capacity.md. Needs root.
 
 Three nodes have three replicas, TLS and a login. Each gets a fifth of a core, so that one program can keep them busy.
 Every caller has a client of its own, so no calls share a request. The cluster's rate is divided by the cores of all

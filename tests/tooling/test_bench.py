@@ -158,6 +158,6 @@ def test_the_run_of_many_nodes_reaches_its_last_step(capsys):
 @pytest.mark.long
 def test_the_capacity_is_measured_for_each_call_in_the_manual(capsys):
     capacity.main(["--callers=2", "--seconds=0.1", "--turns=1"])
-    printed, manual = capsys.readouterr().out, (ROOT / "docs/limits.md").read_text("utf-8")
+    printed, manual = capsys.readouterr().out, (ROOT / "docs/capacity.md").read_text("utf-8")
     for kind in capacity.KINDS:
         assert f"| {kind} | " in printed and f"| {kind} | " in manual

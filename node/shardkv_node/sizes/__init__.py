@@ -1,4 +1,4 @@
-"""Holds a keyspace to its maximum size: refuses writes beyond it, or evicts keys. docs/limits.md is for users.
+"""Holds a keyspace to its maximum size: refuses writes beyond it, or evicts keys. docs/caches.md is for users.
 
     service     the `Sizes` of a node: follows the topology, and passes writes, reads and calls to the next files
     keyspace    one keyspace on one node: its total, the exchange with the other primaries, and who evicts
