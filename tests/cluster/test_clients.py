@@ -25,7 +25,7 @@ from shardkv.wire.hello import WEB_PROCESS, Identity
 from shardkv.wire.messages import Op, raw
 from tests.shardkv.conftest import run  # noqa: F401
 from tests.worlds.cluster import cluster_world, frozen
-from tests.worlds.documents import ROOT, matches
+from tests.worlds.documents import matches, section_of
 from tests.worlds.waiting import first_result, until
 
 
@@ -147,7 +147,7 @@ def test_a_snapshot_that_its_client_has_left_behind_is_listed_and_freed(shared_c
 
 
 def test_the_command_and_the_program_of_the_manual_run(shared_cluster, monkeypatch, run):  # noqa: F811
-    page = (ROOT / "docs/clients.md").read_text()
+    page = section_of("monitoring.md", "Who is doing what")
     monkeypatch.setenv("SHARDKV_ROUTER", shared_cluster.address)
     assert matches(re.search(r"(?s)\$ shardkv cluster clients\n(.*?)```", page)[1], run("cluster", "clients").text)
     exec(re.search(r"(?s)```python\n(.*?)```", page)[1], {})

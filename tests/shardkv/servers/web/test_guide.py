@@ -3,18 +3,18 @@
 import itertools
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from shardkv import Client
 from tests.worlds.cluster import shardkv
-from tests.worlds.documents import matches
+from tests.worlds.documents import DOCS, matches, section_of
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 from tests.worlds.web import mostly_frozen, repeating
 
-GUIDE = (Path(__file__).parents[4] / "docs" / "monitoring.md").read_text()
+GUIDE = (DOCS / "monitoring.md").read_text().replace(section_of("monitoring.md", "Who is doing what"), "")
+"""tests/cluster/test_clients.py runs the section on clients."""
 
 
 @pytest.mark.long
