@@ -1,4 +1,4 @@
-"""`KVClient`: the client class of the single-node store that shardkv succeeds. See docs/redis.md."""
+"""`KVClient`: the client class of the single-node store that shardkv succeeds. See docs/json-lines.md."""
 
 from collections.abc import Sequence
 from typing import Any, Self

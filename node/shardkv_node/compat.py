@@ -1,4 +1,4 @@
-"""`StorageEngine`: the engine class of the single-node store that shardkv succeeds. See docs/redis.md."""
+"""`StorageEngine`: the engine class of the single-node store that shardkv succeeds. See docs/json-lines.md."""
 
 import os
 from collections.abc import Sequence

@@ -52,7 +52,7 @@ def test_tls_is_closed_with_a_line_in_the_log(world):
 @pytest.mark.parametrize(
     ("program", "guide"),
     [
-        pytest.param("nc", "docs/redis.md", marks=needs("nc")),
+        pytest.param("nc", "docs/json-lines.md", marks=needs("nc")),
         pytest.param("redis-cli", "docs/redis.md", marks=needs("redis-cli")),
         pytest.param("redis-cli", "README.md", marks=needs("redis-cli")),
     ],
