@@ -1,5 +1,8 @@
 """Changes the kind of a replicated keyspace and back, under writes, and checks every call.
 
+Three nodes have three replicas. Five callers increment, append, overwrite, transfer and read. The CPU time includes
+their calls.
+
 python -m tests.bench.change_of_kind --size 5G
 """
 
