@@ -93,10 +93,10 @@ def test_work_makes_no_call_for_each_table(store, work):
 
 
 def test_the_middle_key_reads_only_the_tables_around_it(vfs, store, monkeypatch):
-    read, block_points = [], SSTable.block_points
-    monkeypatch.setattr(SSTable, "block_points", lambda *arguments: read.append(1) or block_points(*arguments))
+    read, partition = [], SSTable.partition
+    monkeypatch.setattr(SSTable, "partition", lambda *arguments: read.append(1) or partition(*arguments))
     assert b"0099" <= store.tablets.middle_key(1) <= b"0101"
-    assert len(read) <= 4
+    assert 0 < len(read) <= 4
 
 
 def test_totals_count_shared_files_once_and_end_at_zero(store):

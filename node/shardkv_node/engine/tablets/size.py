@@ -9,9 +9,10 @@ Accuracy: a data block that contains the key counts for one side. So sizes are o
 table are estimated in proportion to its stored bytes. Dead rows count too; live_rows.py leaves them out.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import msgspec
 
@@ -91,10 +92,10 @@ def block_at(table: SSTable | ClippedTable, position: float) -> tuple[bytes, byt
     compression, and the position within it."""
     parts = _parts(table)
     number, position = choose([round(part.size) for part in parts], position)
-    blocks = parts[number].blocks()
-    block, position = choose([round(size) for _, size in blocks], position)
-    (last_key, size), after = blocks[block], blocks[block - 1][0] if block else parts[number].after
-    return after + b"\0", last_key, size * table.meta.raw_bytes / table.meta.size, position
+    last_keys, sizes, scale = parts[number].block_columns()
+    block, position = choose(sizes, position)
+    after = last_keys[block - 1] if block else parts[number].after
+    return after + b"\0", last_keys[block], sizes[block] * scale * table.meta.raw_bytes / table.meta.size, position
 
 
 def has_much_cut_off(tablet: Tablet) -> bool:
@@ -145,11 +146,13 @@ def middle_of(tablet: Tablet, share: float = 1 / 2) -> bytes | None:
     best: tuple[float, bytes] | None = None
     keys = sorted({*(key for key, _ in points), *(key for part in parts for key in (part.after, part.last_key))})
     stops = {part.stop for part in parts}
-    for key, size in points:
-        taken += size
-        if key < keys[-1] and (best is None or abs(taken - half) < best[0]):
+    misses = [abs(taken + size - half) for size in accumulate(size for _, size in points)]
+    for at in sorted(range(len(points)), key=misses.__getitem__):
+        if best is not None and misses[at] >= best[0]:
+            break
+        if (key := points[at][0]) < keys[-1]:
             bound = separator(key, keys[bisect_right(keys, key)])
-            error = abs(taken - half) + (total * TAG_DETOUR_SHARE if tag_range(bound) else 0)
+            error = misses[at] + (total * TAG_DETOUR_SHARE if tag_range(bound) else 0)
             if bound not in stops and (best is None or error < best[0]):  # the shard may end at a stop
                 best = (error, bound)
     return None if best is None else best[1]
@@ -182,14 +185,19 @@ class _Part:
             return [(self.last_key, self.size)]
         if self.number is None:
             return [point for part in _parts(self.table) for point in part.blocks()]
-        points = list(self.table.block_points(self.number))
-        scale = self.whole_size / sum(size for _, size in points)
-        found, after = [], self.after
-        for key, size in points:
-            if key >= self.start and (self.stop is None or after < self.stop):
-                found.append((key if self.stop is None else min(key, self.stop), size * scale))
-            after = key
-        return found
+        last_keys, sizes, scale = self.block_columns()
+        return [*zip(last_keys, map(scale.__mul__, sizes), strict=True)]
+
+    def block_columns(self) -> tuple[list[bytes], Sequence[int], float]:
+        """Return the last keys and the sizes of a partition's `blocks`, and the factor that adds the index to these."""
+        assert self.table is not None and self.number is not None
+        partition = self.table.partition(self.number)
+        low = bisect_left(partition.last_keys, self.start)
+        high = None if self.stop is None else bisect_left(partition.last_keys, self.stop) + 1
+        last_keys = partition.last_keys[low:high]
+        if self.stop is not None:
+            last_keys[-1] = min(last_keys[-1], self.stop)
+        return last_keys, partition.sizes[low:high], self.whole_size / sum(partition.sizes)
 
 
 def _unflushed_parts(tablet: Tablet) -> list[_Part]:
@@ -237,9 +245,8 @@ def _parts(table: SSTable | ClippedTable) -> list[_Part]:
         if last_key >= start and (stop is None or after < stop):
             part = _Part(whole, number, after, last_key, size, size, start, stop)
             if after < start or (stop is not None and last_key >= stop):
-                blocks = part.blocks()
-                part.size = sum(size for _, size in blocks)
-                part.last_key = blocks[-1][0] if blocks else last_key
+                last_keys, sizes, scale = part.block_columns()
+                part.size, part.last_key = sum(sizes) * scale, last_keys[-1]
             parts.append(part)
         after = last_key
     return parts
