@@ -6,6 +6,7 @@ report measures no size, unless the set of shards has changed.
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -91,6 +92,8 @@ class _Mean:
 class _ShardStats:
     """The latest measurements of one shard."""
 
+    keyspace: str = ""
+    """Only known for a range shard that was measured."""
     bytes: int = 0
     stored_bytes: int | None = None
     """None until its size is measured."""
@@ -153,6 +156,8 @@ class ShardReporter:
         self._sampler = Sampler(context.store, context.disk)
         self._unmeasured: list[int] = []
         """Shards whose size is still to be measured in this pass."""
+        self._keyspace_bytes = Counter[str]()
+        """The size of the shards of each keyspace on this node, at the start of this pass."""
         self._stored_bytes: int | None = None
         self._busy = _Mean(covered_s=BUSY_MEAN_S, is_brief=True)  # the work of starting is no load
         self._cpu_s = thread_time()
@@ -259,6 +264,9 @@ class ShardReporter:
     def _measure_sizes(self, served: dict[int, tuple[int, int]], until: float) -> None:
         if not self._unmeasured:
             self._unmeasured = list(served)
+            self._keyspace_bytes.clear()
+            for stats in self._stats.values():
+                self._keyspace_bytes[stats.keyspace] += stats.bytes
         left_max = len(self._unmeasured) - MEASURED_SHARDS_MIN
         while self._unmeasured and (len(self._unmeasured) > left_max or monotonic() < until):
             shard = self._unmeasured.pop()
@@ -273,6 +281,7 @@ class ShardReporter:
         document = self._context.views.newest.shards.get(shard)
         if document is None or not isinstance(document.start, bytes):
             return
+        stats.keyspace = document.keyspace
         try:
             if stats.bytes >= MIDDLE_KEY_SHARD_BYTES_MIN:
                 self._update_middle(rows, size.data_bytes, stats)
@@ -303,14 +312,15 @@ class ShardReporter:
             stats.middle = middle = middle or self._store.tablets.middle_key(rows.tablet.number)
             stats.grows_at_one_end = middle is not None and grows_at_one_end(rows.tablet, middle)
 
+    def _needs_census(self, stats: _ShardStats) -> bool:
+        """A keyspace that is large on this node is split for its size, for which a middle key is enough."""
+        is_large = max(stats.bytes, self._keyspace_bytes[stats.keyspace]) >= sizing.RANGE_SPLIT_BYTES_MIN
+        return stats.bytes > 0 and (stats.bytes < MIDDLE_KEY_SHARD_BYTES_MIN or not is_large)
+
     def _update_census(self, number: int, rows: int, stats: _ShardStats) -> None:
-        if not 0 < stats.bytes < sizing.RANGE_SPLIT_BYTES_MIN:
-            stats.keys, stats.part_bounds, stats.census, stats.census_of_rows = (
-                rows if stats.bytes else 0,
-                None,
-                None,
-                0,
-            )
+        if not self._needs_census(stats):
+            stats.keys = rows if stats.bytes else 0
+            stats.part_bounds, stats.census, stats.census_of_rows = None, None, 0
             return
         now, tablet = monotonic(), self._store.tablets.find(number)
         is_old = tablet.last_version != stats.census_of_version and now - stats.census_at > MIDDLE_KEY_AGE_MAX_S

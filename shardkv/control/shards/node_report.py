@@ -40,7 +40,8 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     keys: int = 0
     """About how many keys a range shard has."""
     part_bounds: PartBounds | None = None
-    """For a small range shard: bounds near a third and a half of its keys that cut no table, log or tag."""
+    """Bounds near a third and a half of its keys that cut no table, log or tag. Only for a range shard that has no
+    `middle`, or whose keyspace is small on this node."""
 
     @property
     def steady_ops_s(self) -> float:

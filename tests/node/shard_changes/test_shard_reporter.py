@@ -82,3 +82,28 @@ def test_the_middle_key_follows_the_size_at_once(monkeypatch):
         reporter._measure_shards()
         middles.append(reporter._describe(1).middle)
     assert middles == [None, b"100", b"100", b"110", b"50"]
+
+
+@pytest.mark.parametrize(
+    ("shards", "counted"),
+    [
+        ({"events": [20, 10]}, [20, 10]),
+        ({"events": [20, 15, 1], "users": [9]}, [1, 9]),
+        ({"events": [40, 0]}, []),
+    ],
+)
+def test_only_shards_that_may_get_a_first_split_have_a_census(monkeypatch, shards, counted):
+    """Their sizes are in MiB, and are also their numbers and those of their tablets."""
+    monkeypatch.setattr(shard_reporter, "grows_at_one_end", lambda tablet, middle: False)
+    monkeypatch.setattr(shard_reporter, "LiveRows", lambda tablet: tablet.rows)
+    context, served = MagicMock(), {size: name for name, sizes in shards.items() for size in sizes}
+    context.ownership.request_counts.return_value = {size: (size, 0) for size in served}
+    context.views.newest.shards = {size: ShardDocument(size, name, b"", None, 1, "n1") for size, name in served.items()}
+    tablets = {size: Mock(records=None, **{"rows.size.return_value": LiveSize(size << 20, 0)}) for size in served}
+    context.store.tablets.find = tablets.get
+    context.store.tablets.size = lambda size: TabletSize(1000, size << 20, 1000, 0)
+    reporter = shard_reporter.ShardReporter(context, Mock(), dict)
+    monkeypatch.setattr(reporter, "_sampler", Mock())
+    for _ in range(2):
+        reporter._measure_shards()
+    assert [size for size in served if reporter._stats[size].census] == counted

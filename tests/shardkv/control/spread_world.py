@@ -88,11 +88,15 @@ class SpreadWorld(ReplicaWorld):
         keys = self.keys[shard.keyspace]
         return range(bisect_left(keys, shard.start), len(keys) if shard.stop is None else bisect_left(keys, shard.stop))
 
+    def _is_small_on_its_node(self, shard):
+        rows = sum(len(self._rows(each)) for each in self.shards_of(shard.keyspace) if each.node == shard.node)
+        return rows * self.row_bytes < RANGE_SPLIT_BYTES_MIN
+
     def _report(self, shard):
         rows, keys = self._rows(shard), self.keys[shard.keyspace]
         size = len(rows) * self.row_bytes if isinstance(shard.start, bytes) else self.hash_shard_bytes
         counted = {"stored_bytes": size, "keys": len(rows)}
-        if size < RANGE_SPLIT_BYTES_MIN and len(rows) >= 2 * PART_KEYS:
+        if len(rows) >= 2 * PART_KEYS and (size < SHARED_BYTES_MIN or self._is_small_on_its_node(shard)):
             bounds = keys[rows[max(PART_KEYS, len(rows) // 3)]], keys[rows[len(rows) // 2]]
             counted["part_bounds"] = None if any(map(tag_range, bounds)) else bounds
         if size < SHARED_BYTES_MIN or len(rows) < 2:
