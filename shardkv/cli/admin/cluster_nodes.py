@@ -125,7 +125,7 @@ def add_node(
     if not no_wait:
         jobs = [watch(admin, job) for job in jobs]
     result: dict[str, Any] = {"plan": plan, "added": added, "jobs": jobs} | ({} if no_wait else {"nodes": nodes})
-    moved = counted(sum(len(job.done) for job in jobs), "shard")
+    moved = counted(sum(map(_arrived_shards, jobs)), "shard")
     outcome = "; check `shardkv cluster status` for progress." if no_wait else f": moved {moved} there."
     failures = [job_line(job) for job in jobs if exit_code_of(job)]
     show(plain(result), "\n".join([f"Added {', '.join(each.node for each in added)}{outcome}", *failures]))
@@ -136,13 +136,18 @@ def add_node(
     return max((exit_code_of(job) for job in jobs), default=0)
 
 
+def _arrived_shards(job: Job) -> int:
+    """Count the shards that the job of a new node has moved there. It may also have moved some between other nodes."""
+    return len({move.shard for move in job.moves if move.target == job.asked["node"]}.intersection(job.done))
+
+
 def _say_why_uneven(plan: Plan) -> None:
     if plan.uneven:
         click.echo(plan.uneven, err=True)
 
 
 def _say_why_short(next_plan: Plan) -> None:
-    """Say if a rebalance would still help. An addition fills only new nodes, and waits for splits only for a while."""
+    """Say if a rebalance would still help. An addition moves large data only to new nodes, and may miss a split."""
     mean_bytes = sum(next_plan.before.values()) / (len(next_plan.before) or 1)
     targets = {
         name for name, size in next_plan.after.items() if size - next_plan.before.get(name, 0) > GAIN_MIN * mean_bytes

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from shardkv.base.sizing import RANGE_SPLIT_BYTES_MIN
 from shardkv.control.planning.draft import REASONS as REASONS
 from shardkv.control.planning.draft import Move as Move
 from shardkv.control.planning.draft import PlanDraft, PlanProgress
@@ -150,6 +151,7 @@ def plan_rebalance(
     slack: float = 0.1,
     moves_max: int | None = None,
     only_to: Sequence[str] | None = None,
+    pinned: Collection[str] = (),
     leave_out: Collection[int] = (),
     sites: Mapping[str, NodeSite] | None = None,
     pending: Iterable[PlannedMove] = (),
@@ -158,23 +160,36 @@ def plan_rebalance(
 
     Shards on other nodes and those in `leave_out` do not move. `only_to`: move shards only to these new nodes.
     They take turns, so what one takes beyond its share can go to another. A large plan may serve only the first ones.
+    Small range keyspaces, which no automatic move evens out, also fill the other nodes, except those that are `pinned`.
     `pending`: moves that `shards` include, but that the room in `sites` does not show yet.
     """
     layout = Layout(shards)
     layout.survey(nodes, sites, pending)
-    targets: Sequence[str | None] = [None] if only_to is None else [name for name in only_to if name in nodes]
+    targets: dict[str | None, Collection[int]] = {None: leave_out}
+    if only_to is not None:
+        targets = {name: leave_out for name in only_to if name in nodes}
+        if parts := _small_range_shards(layout).difference(leave_out):
+            others = layout.shards.keys() - parts
+            targets |= {name: others for name in nodes if name not in targets and name not in pinned}
     draft = plan = PlanDraft(layout, slack)
     before: dict[int, ShardLoad] = {}
     turns_without_moves = 0
     for target in [*targets] * ROUNDS_MAX:
         progress = PlanProgress(tidying=draft.progress.tidying)
-        draft = PlanDraft(layout, slack, only_to=target, leave_out=leave_out, progress=progress)
+        draft = PlanDraft(layout, slack, only_to=target, leave_out=targets[target], progress=progress)
         pursue_goals(draft)
         before |= {number: shard for number, shard in draft.before.items() if number not in before}
         turns_without_moves = 0 if draft.moves else turns_without_moves + 1
         if turns_without_moves == len(targets) or len(before) > ROUND_SHARDS_MAX:
             break
     return [move for shard in before.values() for move in _direct_moves(plan, shard)][:moves_max]
+
+
+def _small_range_shards(layout: Layout) -> set[int]:
+    """Return the shards of the range keyspaces that are spread by their first splits, and not yet by their size."""
+    spread = (layout.keyspace_shards[name] for name in layout.parts if layout.is_spread(name))
+    small = (shards for shards in spread if sum(each.bytes for each in shards.values()) < RANGE_SPLIT_BYTES_MIN)
+    return {number for shards in small for number in shards}
 
 
 def _direct_moves(draft: PlanDraft, shard: ShardLoad) -> Iterator[PlannedMove]:

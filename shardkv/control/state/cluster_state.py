@@ -14,6 +14,7 @@ from functools import cached_property
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
+from shardkv.control.state.balance_holds import pinned_nodes
 from shardkv.control.state.gathering import is_gathered
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import InvalidArgument
@@ -94,7 +95,8 @@ class ClusterState:
     has_planned: bool = field(init=False, default=False)
     """Whether the moves of an added or removed node were planned in this tick. The next such plan must know them."""
     planned_additions: list[PlannedMove] = field(init=False, default_factory=list)
-    """The moves of that plan, if it is for added nodes. The job of each node takes those to it."""
+    """The moves of that plan, if it is for added nodes. The job of each node takes those to it, and the first
+    job also those to older nodes."""
     hosts: dict[str, str] = field(init=False)
     """The host of each node."""
     is_gathered: bool = field(init=False)
@@ -290,13 +292,14 @@ class ClusterState:
         }
 
     def plan_rebalance(self, *, only_to: list[str] | None = None, moves_max: int | None = None) -> list[PlannedMove]:
-        """Plan the moves that balance the available nodes. `only_to`: move shards only to these nodes."""
+        """Plan the moves that balance the available nodes. `only_to`: the new nodes to fill instead."""
         return plan_rebalance(
             self.loads(planned=only_to is not None),
             self.available_nodes(),
             slack=self.settings.balance_slack,
             moves_max=moves_max,
             only_to=only_to,
+            pinned=pinned_nodes(self.topology),
             leave_out=self.reserved | self.damaged_shards(),
             sites=self.sites,
             pending=self.pending_moves() if only_to is not None else (),

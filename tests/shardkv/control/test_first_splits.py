@@ -70,20 +70,38 @@ def test_new_nodes_get_their_share(nodes, added, auto_balance):
     assert_stays_idle(world)
 
 
-@pytest.mark.parametrize(("early_keys", "is_advised"), [(34_000, False), (25_000, False), (17_000, True), (1000, True)])
-def test_add_node_advises_a_rebalance_only_if_old_nodes_lack_their_share(capsys, early_keys, is_advised):
+def imported(early_keys, row_bytes=100, **options):
     """`early_keys`: those that an ordered import has written by the time of the first splits."""
-    world = loaded(early_keys, hash_shards=1)
+    world = loaded(early_keys, hash_shards=1, row_bytes=row_bytes, **options)
     world.tick(20)
     world.write([b"city:%06d" % number for number in range(early_keys, 34_000)])
     world.tick()
+    return world
+
+
+@pytest.mark.parametrize("early_keys", [34_000, 25_000, 17_000, 8000, 4000, 1000])
+@pytest.mark.parametrize(("added", "share"), [(1, 0.75), (2, 0.5)])
+def test_add_node_leaves_a_small_keyspace_as_even_as_a_rebalance(capsys, early_keys, added, share):
+    world = imported(early_keys)
+    world.add_nodes(added)
+    _say_why_short(world.preview())
+    assert not capsys.readouterr().err and min(world.fills("events").values()) >= share
+
+
+def test_add_node_moves_a_larger_keyspace_only_to_the_new_node_and_advises_a_rebalance(capsys):
+    world = imported(1000, row_bytes=1500, balance_min_bytes=1 << 40)
     [name] = world.add_nodes(1)
-    assert not world.preview().splits and world.fills("events")[name] >= 0.75
+    assert {move.target for job in world.jobs if job.kind == "add" for move in job.moves} == {name}
     _say_why_short(world.preview())
-    assert ("A rebalance would move more data" in capsys.readouterr().err) == is_advised
-    world.rebalance()
-    _say_why_short(world.preview())
-    assert not capsys.readouterr().err and min(world.fills("events").values()) >= 0.6
+    assert "A rebalance would move more data" in capsys.readouterr().err
+
+
+def test_add_node_fills_no_node_that_was_added_without_its_share():
+    world = imported(1000)
+    world.ask("add_node", name="spare", rebalance=False)
+    world.book.join("spare", "host-of-spare")
+    world.add_nodes(1)
+    assert not world.fills("events")["spare"]
 
 
 def test_a_rebalance_shares_a_keyspace_that_has_grown_at_one_end():
