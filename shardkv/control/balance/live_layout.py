@@ -20,6 +20,8 @@ SHARDS_PER_STEP = 500
 SEARCHES_MAX = 8
 """Searches without a result in one step. The next step continues with other nodes."""
 NODE_MOVES_MAX = 4
+GAP_SHARE = 3 / 4
+"""See `PlanDraft.gap_share`. Nodes measure at different times, so during a load a gap can look wider than it is."""
 PLANS_PER_ROUND = 100
 """Plans after which the searches that failed are tried again, even if others are still due."""
 
@@ -99,6 +101,7 @@ class LiveLayout:
             is_busy=is_busy,
             is_urgent={*goals} == {"room"},
             is_relief={*goals} == {"load"},
+            gap_share=GAP_SHARE,
             leeway_bytes=leeway_bytes,
             progress=self._progress,
         )

@@ -82,6 +82,8 @@ class PlanDraft:
     """Whether a copy may move although another copy of its shard is on an unavailable node."""
     is_relief: bool = False
     """Whether load may move although the sizes become uneven. Quiet shards make up for that later."""
+    gap_share: float = 1.0
+    """The part of the gap between two nodes that a move for size may carry. With nearly all, they only swap roles."""
     leeway_bytes: Mapping[str, int] = field(default_factory=dict)
     """By keyspace: how far its size on a node rises and falls by itself. Such a difference starts no moves."""
     progress: PlanProgress = field(default_factory=PlanProgress)

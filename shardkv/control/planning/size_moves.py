@@ -181,7 +181,7 @@ def _most(draft: PlanDraft, sources: list[str], targets: list[str], fills: dict[
     if len(sources) > 1:  # the sum of squares must fall too, or one node would gain at the cost of several
         gap = sum(map(fills.__getitem__, sources)) - sum(map(fills.__getitem__, targets))
         most = min(most, 2 * gap / sum(1 / shares[name] for name in (*sources, *targets)))
-    return most * ROUNDING
+    return most * draft.gap_share * ROUNDING
 
 
 def _pick(

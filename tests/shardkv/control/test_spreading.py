@@ -61,6 +61,16 @@ def test_a_keyspace_moves_while_it_is_loaded_and_new_nodes_get_their_share(nodes
     assert min(world.fills()[name] for name in added) >= 0.9
 
 
+def test_nodes_that_differ_by_little_more_than_a_shard_do_not_change_places():
+    world = SpreadWorld(3)
+    world.hash_shard_bytes = 30 * MIB
+    report = world._report
+    [(fullest, _)] = Counter(shard.node for shard in world.shards).most_common(1)
+    world._report = lambda shard: ShardReport(shard.id, 31 * MIB) if shard.node == fullest else report(shard)
+    world.tick(60)
+    assert not world.jobs
+
+
 @pytest.mark.parametrize("shape", [{}, {"shards": 16}], ids=["new", "of an earlier release"])
 @pytest.mark.parametrize("command", ["add", "rebalance"])
 def test_commands_split_what_is_too_large_to_share(command, shape):
