@@ -211,9 +211,9 @@ class ClusterState:
         # The job knows where it has split. The parent's last report lacks its tail if that followed a flush.
         at_tail = any("tail" in job.args and job.args["shard"] == parent.shard for job in self.topology.jobs.values())
         if not at_tail or not isinstance(middle, bytes) or not isinstance(start, bytes):
-            return ShardReport(shard.id, parent.bytes // 2)
+            return ShardReport(shard.id, parent.bytes // 2, keys=parent.keys // 2)
         is_tail = start > middle or (isinstance(stop, bytes) and stop < middle)
-        return ShardReport(shard.id, 0 if is_tail else parent.bytes)
+        return ShardReport(shard.id, 0) if is_tail else ShardReport(shard.id, parent.bytes, keys=parent.keys)
 
     def bytes_of(self, shard: int) -> int:
         document = self.topology.shards.get(shard)

@@ -90,5 +90,6 @@ def test_a_half_has_its_share_of_the_parent_until_its_node_has_measured_it(store
     book, _ = cluster_of(0, shards=1)
     [parent] = book.topology.shards.values()
     half = msgspec.structs.replace(parent, id=parent.id + 1, parents=[parent.id])
-    reports = {parent.id: ShardReport(parent.id, 1000), half.id: ShardReport(half.id, 0, stored_bytes=stored_bytes)}
-    assert ClusterState(book.topology, {}, 0, reports).measurement_of(half).bytes == expected
+    reports = [ShardReport(parent.id, 1000, keys=1000), ShardReport(half.id, 0, stored_bytes=stored_bytes)]
+    found = ClusterState(book.topology, {}, 0, {each.shard: each for each in reports}).measurement_of(half)
+    assert found.bytes == found.keys == expected
