@@ -118,11 +118,11 @@ def reply_of_a_batch_is_lost_and_its_shard_splits():
     links, write = _start_writer(story)
     replies = [link[::-1] for link in links]
     with Client(ROUTERS) as db:
-        network.barrier(replies)
+        network.cut(replies)
         writing = write()
         while db.get(KEYS[0]) is None:
             run(0.01)
-        network.barrier(links)
+        network.cut(links)
         story.admin.wait_job(_split(story).id, timeout=20)
         db.write(_batch(b"later"))
         run(0.5)
@@ -141,7 +141,7 @@ def batch_arrives_after_a_split_and_a_merge():
         with network.late_request(KEYS[0], {"writer"}, "router", 12) as arrivals:
             writing = write()
             story.wait(lambda: arrivals)
-        network.barrier(links)
+        network.cut(links)
         story.admin.wait_job(_split(story).id, timeout=20)
         run(0.5)
         network.mend(links)

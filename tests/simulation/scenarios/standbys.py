@@ -462,7 +462,7 @@ def client_loses_its_site_before_an_answer():
     def program():
         with s.client(timeout=30, direct=False) as db:
             db.ping()
-            network.barrier([(router, scheduler.current().name) for router in ("router-1", "router-2")])
+            network.cut([(router, scheduler.current().name) for router in ("router-1", "router-2")])
             with suppress(OutcomeUnknown):
                 db.incr("counter")
             done.append(db.get("counter"))

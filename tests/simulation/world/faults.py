@@ -176,7 +176,7 @@ class Faults:
 
     def cut_links(self, pairs, seconds):
         note(f"CUT {pairs}")
-        network.barrier(pairs)
+        network.cut(pairs)
         self._later(seconds, network.mend, pairs)
 
     @fault
