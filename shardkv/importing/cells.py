@@ -7,6 +7,8 @@ import re
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from functools import cached_property
+from itertools import compress, count
 from typing import Any, cast
 from uuid import UUID
 
@@ -37,7 +39,8 @@ _TYPES: dict[str, Any] = {
     "json": msgspec.Raw,
 }
 _DECODERS = {kind: msgspec.json.Decoder(wanted) for kind, wanted in _TYPES.items()}
-_decode_strings = msgspec.json.Decoder(list[str | None]).decode
+_decode_strings = msgspec.json.Decoder(str | None).decode_lines
+_encode_lines = msgspec.json.Encoder().encode_lines
 _BOOLS = dict.fromkeys(("true", "t", "yes", "1"), True) | dict.fromkeys(("false", "f", "no", "0"), False)
 _INTEGER = re.compile(r"([+-]?\d+)(?:\.0)?", re.ASCII)
 """pandas writes 7.0 in a column with gaps. More zeros could be thousands."""
@@ -52,20 +55,26 @@ _POSTGRES_TIME = re.compile(r"(?P<time>.*\d:\d\d:\d\d(?:\.\d+)?[+-]\d\d)(?P<seco
 _BELOW_MICROSECONDS = re.compile(r"\d\.\d{6}0*[1-9]", re.ASCII)
 _MIDNIGHT = re.compile(r"[T ]00:00:00(?:\.0+)?$")
 """pandas has no dates, and writes them with this time. With a zone, the day would depend on the reader's."""
-_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r]")
+_SIGNS = r"=+\-@\uff1d\uff0b\uff0d\uff20"
+_FORMULA = re.compile(rf"\s*[{_SIGNS}]|[\t\r]")
 """What a spreadsheet may compute, if a cell starts with it. In East Asia, that includes the full-width signs."""
 TEXT_MARK = "'"
 INNER_MARK = "'_"
 """Follows a delimiter or a line break inside a cell. A lone apostrophe there is too common to be removed again."""
-_INNER_FORMULA = r"""(?:"|[^\S\t\r\n])*+[=+\-@\uff1d\uff0b\uff0d\uff20\t]"""
+_INNER_FORMULA = rf"""(?:"|[^\S\t\r\n])*+[{_SIGNS}\t]"""
 _AFTER_INNER_MARK = f"(?:{INNER_MARK})*+{_INNER_FORMULA}"
 _INNER_MARKED = re.compile(rf"(?<=[,;|\t\r\n]){INNER_MARK}(?={_AFTER_INNER_MARK})")
 _NEEDS_INNER_MARK = {
-    ",": re.compile(rf"[;|\t\r\n](?={_AFTER_INNER_MARK})|,(?={INNER_MARK}{_AFTER_INNER_MARK})"),
+    ",": re.compile(rf"[,;|\t\r\n](?={_AFTER_INNER_MARK})(?:(?<!,)|(?={INNER_MARK}))"),
     "\t": re.compile(rf"[,;|\t\r\n](?={_AFTER_INNER_MARK})"),
 }
-"""By the delimiter of the file. A program that splits CSV at its commas respects its quotes."""
-_MAY_NEED_MARK = re.compile(f"\0(?:{TEXT_MARK}|{_FORMULA.pattern})")
+"""By the delimiter of the file. A program that splits CSV at its commas respects its quotes.
+
+Each starts with a set of characters, which `re` finds far faster than one of two alternatives."""
+_STARTS_TEXT = re.compile(f"{TEXT_MARK}|{_FORMULA.pattern}")
+_STARTS_OTHER = re.compile(rf"(?!(?a:{_NUMBER.pattern})\Z)(?:{_STARTS_TEXT.pattern})")
+"""Both match the cells that may need a mark in front: those of texts, and those of other values."""
+_MAY_START_FORMULA = re.compile(rf"\0[{TEXT_MARK}\s{_SIGNS}]")
 """Searches cells that each follow a zero byte."""
 _SWAP_MARKS = str.maketrans(",.", ".,")
 
@@ -145,28 +154,51 @@ def loses_digits(text: str) -> bool:
     return _BELOW_MICROSECONDS.search(text) is not None
 
 
-def cells_of(texts: list[str], kind: str) -> list[str]:
-    """Return the cell for each text of JSON. `kind` may be unknown."""
-    joined = ",".join(texts)
-    has_strings = kind != "json" and '"' in joined
-    if has_strings:
-        with suppress(msgspec.DecodeError):
-            strings = _decode_strings(f"[{joined}]")
-            return [each or "" for each in strings] if "null" in joined else cast(list[str], strings)
-    cells = ["" if text == "null" else text for text in texts] if "null" in joined else texts
-    if has_strings:
-        cells = [_DECODERS["text"].decode(cell) if cell.startswith('"') else cell for cell in cells]
-    return cells
+class CellColumn:
+    """The cells of one field in many records. `values`: its JSON in each, on one line. `kind` may be unknown."""
 
+    def __init__(self, values: list[msgspec.Raw], kind: str) -> None:
+        self._kind = kind
+        self._lines = lines = _encode_lines(values)
+        self.has_strings = kind != "json" and b'"' in lines and (lines.startswith(b'"') or b'\n"' in lines)
+        """Whether a cell is the content of a string."""
+        self.has_others = False
+        """Whether a cell is JSON. That of null is empty."""
+        if self.has_strings:
+            with suppress(msgspec.DecodeError):
+                strings = _decode_strings(lines)
+                self.cells = cast(list[str], strings) if all(strings) else [each or "" for each in strings]
+                return
+        self.cells = lines.replace(b"null\n", b"\n")[:-1].decode().split("\n")
+        self.has_others = any(self.cells)
+        if self.has_strings:
+            self.cells = [_DECODERS["text"].decode(cell) if cell.startswith('"') else cell for cell in self.cells]
 
-def marked_cells(cells: list[str], texts: list[str], kind: str, delimiter: str) -> list[str]:
-    """Return `marked` of the `cells_of` these texts."""
-    joined = "\0".join(["", *cells])
-    has_breaks = any(map(joined.__contains__, ";|\t\r\n'" + "," * (delimiter != ",")))
-    if not (_MAY_NEED_MARK.search(joined) or (has_breaks and _NEEDS_INNER_MARK[delimiter].search(joined))):
+    @cached_property
+    def texts(self) -> list[str]:
+        """The JSON of each."""
+        return self._lines[:-1].decode().split("\n")
+
+    def empty_strings(self) -> list[int]:
+        """Return the rows that have one."""
+        may_have = not all(self.cells) if self.has_strings else self._kind == "json"
+        if not (may_have and b'""\n' in self._lines):
+            return []
+        return [at for at, text in enumerate(self.texts) if text == '""']
+
+    def marked(self, delimiter: str) -> list[str]:
+        """Return `marked` of each cell."""
+        cells, may_be_text = self.cells, self.has_strings and self._kind != "decimal"
+        joined = "\0".join(["", *cells])
+        rows: set[int] = set()
+        if _MAY_START_FORMULA.search(joined):
+            rows.update(compress(count(), map((_STARTS_TEXT if may_be_text else _STARTS_OTHER).match, cells)))
+        if any(map(joined.__contains__, (*";|\t\r\n", INNER_MARK if delimiter == "," else ","))):
+            rows.update(compress(count(), map(_NEEDS_INNER_MARK[delimiter].search, cells)))
+        cells = cells.copy() if rows else cells
+        for at in rows:
+            cells[at] = marked(cells[at], delimiter, is_text=may_be_text and self.texts[at].startswith('"'))
         return cells
-    are_texts = [text.startswith('"') and kind != "decimal" for text in texts]
-    return [marked(cell, delimiter, is_text=is_text) for cell, is_text in zip(cells, are_texts, strict=True)]
 
 
 def is_formula(cell: str, *, is_text: bool) -> bool:

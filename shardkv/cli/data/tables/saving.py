@@ -9,7 +9,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, compress, repeat
-from operator import contains, itemgetter
+from operator import itemgetter
 from typing import IO
 
 import msgspec
@@ -17,17 +17,16 @@ import msgspec
 from shardkv.cli.terminal import escaped_bytes
 from shardkv.errors import InvalidRecord
 from shardkv.importing.blocks import decode_columns
-from shardkv.importing.cells import TEXT_MARK, cells_of, marked, marked_cells
+from shardkv.importing.cells import TEXT_MARK, CellColumn, marked
 from shardkv.importing.descriptions import EXACT_FIELDS, EXPIRY, OWN_COLUMNS, RecordPage
 from shardkv.importing.lines import BOM
 from shardkv.tables.definition import id_pattern
-from shardkv.tables.history import TypeHistory
+from shardkv.tables.history import KnownField, TypeHistory
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
 
 STRING_KINDS = ("text", "decimal", "date", "datetime", "uuid")
 _NULL = msgspec.Raw(b"null")
-_encode_lines = msgspec.json.Encoder().encode_lines
 
 type ExpiringRows = tuple[list[bytes], list[bytes], list[int]]
 """Keys, values, and expiries as in `RecordPage`."""
@@ -82,13 +81,13 @@ def _with_own_columns(record: bytes, fields: dict[str, msgspec.Raw], expiry: int
 
 
 class _SpooledPage(msgspec.Struct):
-    lines: list[str]
+    lines: list[bytes]
     """The cells of the columns that are known so far, as they are written."""
     width: int
     """The number of these columns. Later ones follow them."""
     names: list[str]
     """The columns that its records have."""
-    expiries: list[str]
+    expiries: list[bytes]
     exact: dict[int, dict[str, bytes]]
     """By row: the JSON for the column EXACT_FIELDS, as far as this page shows it."""
 
@@ -131,14 +130,14 @@ class CsvWriter:
             has_exact = self._is_exact and self.ambiguous > 0
             header = [*self._names, *[EXPIRY] * expires, *[EXACT_FIELDS] * has_exact]
             if header:
-                self._write_lines(out, [self._delimiter.join(map(self._text_cell, header))], len(header))
+                self._write_lines(out, [self._delimiter.join(map(self._text_cell, header)).encode()], len(header))
             for size in sizes:
                 spooled = msgspec.msgpack.decode(spool.read(size), type=_SpooledPage)
-                empty = [""] * len(spooled.lines)
+                empty = [b""] * len(spooled.lines)
                 columns = [spooled.lines] * bool(spooled.width) + [empty] * (len(self._names) - spooled.width)
                 columns += [spooled.expiries or empty] if expires else []
                 columns += [self._exact_cells(spooled)] if has_exact else []
-                self._write_lines(out, self._joined(columns), len(header))
+                self._write_lines(out, _joined(columns, self._delimiter.encode()), len(header))
 
     def _convert(self, page: RecordPage) -> _SpooledPage:
         rows = page.fields
@@ -157,74 +156,74 @@ class CsvWriter:
         cells = {}
         for name in names:
             values = [*map(dict.get, rows, repeat(name), repeat(_NULL), strict=False)]
-            joined = _encode_lines(values)[:-1].decode()
-            texts = joined.split("\n")
-            cells[name] = self._cells(name, texts)
-            for at in self._ambiguous_rows(name, texts, joined):
-                exact[at][name] = texts[at].encode()
+            field = self._history.known(name)
+            column = CellColumn(values, field.kind)
+            cells[name] = self._cells(field, column)
+            for at in self._ambiguous_rows(name, field, column):
+                exact[at][name] = bytes(values[at])
                 sizes[at] = -1
             for at in [at for at, row in enumerate(rows) if name not in row] if has_gaps and self._is_exact else ():
                 exact[at][name] = b"null"
         self._names |= dict.fromkeys(names)
         self._sizes.update(sizes)
         empty = [""] * len(rows)
-        lines = self._joined([cells.get(name, empty) for name in self._names] or [empty])
-        expiries = [str(expiry or "") for expiry in page.expiries] if any(page.expiries) else []
-        return _SpooledPage(lines, len(self._names), names, expiries, exact)
+        lines = _joined([cells.get(name, empty) for name in self._names] or [empty], self._delimiter)
+        expiries = [b"%d" % expiry if expiry else b"" for expiry in page.expiries] if any(page.expiries) else []
+        return _SpooledPage([*map(str.encode, lines)], len(self._names), names, expiries, exact)
 
-    def _joined(self, columns: list[list[str]]) -> list[str]:
-        return columns[0] if len(columns) == 1 else [*map(self._delimiter.join, zip(*columns, strict=True))]
-
-    def _ambiguous_rows(self, name: str, texts: list[str], joined: str) -> list[int]:
+    def _ambiguous_rows(self, name: str, field: KnownField, column: CellColumn) -> list[int]:
         """Return the rows whose cell is read as another value, such as a number in a column of strings."""
-        field = self._history.known(name)
         if not self._is_exact:
-            return [at for at, text in enumerate(texts) if text == '""'] if field.nullable and '""' in texts else []
-        if field.kind == "json" or (filled := len(texts) - texts.count("null")) == 0:
+            return column.empty_strings() if field.nullable else []
+        if field.kind == "json" or not (column.has_strings or column.has_others):
             return []
-        strings = joined.count('\n"') + joined.startswith('"')
-        is_text = self._is_text.setdefault(name, field.kind in STRING_KINDS if field.kind else strings > 0)
-        if strings == filled * is_text:
+        is_text = self._is_text.setdefault(name, field.kind in STRING_KINDS if field.kind else column.has_strings)
+        if not (column.has_others if is_text else column.has_strings):
             return []
-        return [at for at, text in enumerate(texts) if text != "null" and text.startswith('"') != is_text]
+        return [at for at, text in enumerate(column.texts) if text != "null" and text.startswith('"') != is_text]
 
-    def _cells(self, name: str, texts: list[str]) -> list[str]:
-        kind = self._history.known(name).kind
-        cells = cells_of(texts, kind)
-        if self._spreadsheet:
-            cells = marked_cells(cells, texts, kind, self._delimiter)
-        cells = self._quoted(cells)
-        if self._is_exact and kind != "json" and '""' in texts:
-            cells = [text if text == '""' else cell for cell, text in zip(cells, texts, strict=True)]
+    def _cells(self, field: KnownField, column: CellColumn) -> list[str]:
+        cells = self._quoted(column.marked(self._delimiter) if self._spreadsheet else column.cells)
+        if self._is_exact and field.kind != "json" and (rows := column.empty_strings()):
+            cells = cells.copy()
+            for at in rows:
+                cells[at] = '""'
         return cells
 
-    def _exact_cells(self, page: _SpooledPage) -> list[str]:
+    def _exact_cells(self, page: _SpooledPage) -> list[bytes]:
         lacked = {name: b"null" for name in self._names if name not in page.names}
         patches = [tuple((page.exact.get(at, {}) | lacked).items()) for at in range(len(page.lines))]
         cells = {
             patch: self._text_cell(msgspec.json.encode({name: msgspec.Raw(data) for name, data in patch}).decode())
             for patch in set(patches) - {()}
         }
-        return [*map(cells.get, patches, repeat(""), strict=False)]
+        return [*map(str.encode, map(cells.get, patches, repeat(""), strict=False))]
 
     def _text_cell(self, text: str) -> str:
         return self._quoted([marked(text, self._delimiter, is_text=True) if self._spreadsheet else text])[0] or '""'
 
     def _quoted(self, cells: list[str]) -> list[str]:
         """Put the cells that need it into quotes."""
-        joined = "".join(cells)
-        needs = [map(contains, cells, repeat(each)) for each in (self._delimiter, *f'"\r\n{BOM}') if each in joined]
-        if not needs:
+        delimiter = self._delimiter
+        if not any(map("".join(cells).__contains__, f'{delimiter}"\r\n{BOM}')):
             return cells
-        rows = zip(cells, map(any, zip(*needs, strict=True)), strict=True)
-        return ['"' + cell.replace('"', '""') + '"' if needs_quotes else cell for cell, needs_quotes in rows]
+        return [
+            '"' + cell.replace('"', '""') + '"'
+            if delimiter in cell or '"' in cell or "\r" in cell or "\n" in cell or BOM in cell
+            else cell
+            for cell in cells
+        ]
 
-    def _write_lines(self, out: IO[bytes], lines: list[str], width: int) -> None:
+    def _write_lines(self, out: IO[bytes], lines: list[bytes], width: int) -> None:
         if width == 1:  # an empty line is no row
-            lines = [line or '""' for line in lines]
+            lines = [line or b'""' for line in lines]
         elif self._spreadsheet and self._is_exact:  # split at another delimiter, a line such as -5,0+A1 is a formula
-            lines = [TEXT_MARK + line if line[:1] == "-" else line for line in lines]
+            lines = [TEXT_MARK.encode() + line if line[:1] == b"-" else line for line in lines]
         if out.isatty():
-            out.writelines(escaped_bytes(line.encode()) + b"\n" for line in lines)
+            out.writelines(escaped_bytes(line) + b"\n" for line in lines)
         else:
-            out.write("\r\n".join([*lines, ""]).encode())
+            out.write(b"\r\n".join([*lines, b""]))
+
+
+def _joined[Text: (str, bytes)](columns: list[list[Text]], delimiter: Text) -> list[Text]:
+    return columns[0] if len(columns) == 1 else [delimiter.join(row) for row in zip(*columns, strict=True)]
