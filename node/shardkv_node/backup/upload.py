@@ -13,7 +13,7 @@ from shardkv.errors import DiskFull, InvalidArgument, ShardUnavailable
 from shardkv.wire.backup import DUMP, RestoreBegin, RestoreWrite
 from shardkv_node.backup.dump_file import read_slices
 from shardkv_node.backup.size_checks import check_table_sizes, unit_bytes_max
-from shardkv_node.engine.transfer.outgoing import decode_manifest
+from shardkv_node.engine.transfer.pin_manifest import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext

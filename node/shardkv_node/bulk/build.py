@@ -59,7 +59,7 @@ from shardkv_node.bulk.spills import Extent, Spill, SpilledPiece
 from shardkv_node.engine.compaction.picker import LEVELS_MAX
 from shardkv_node.engine.log.entries import RowsEntry, join_rows, split_by_tablet
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, PUT_EXPIRING, SEQNO_MAX, pack_u64
-from shardkv_node.engine.transfer.outgoing import PinManifest
+from shardkv_node.engine.transfer.pin_manifest import PinManifest
 
 MEMORY_BYTES = 128 * MIB
 CACHE_BYTES = 2 * MIB

@@ -17,7 +17,7 @@ from shardkv.wire.messages import Op, decode_any
 from shardkv_node.engine.files.vfs import NodeVfs
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
-from shardkv_node.engine.transfer.outgoing import decode_manifest
+from shardkv_node.engine.transfer.pin_manifest import decode_manifest
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.replication.links import Piece, piece_bytes
 from shardkv_node.replication.log.records import Position

@@ -122,7 +122,7 @@ class SavedShard(msgspec.Struct, frozen=True):
     start: TopologyBound
     stop: TopologyBound | None
     layout: bytes
-    """The level and key range of each table: a `PinManifest` (engine/transfer/outgoing.py)."""
+    """The level and key range of each table: a `PinManifest` (engine/transfer/pin_manifest.py)."""
     tables: list[SavedFile]
     dump: SavedFile | None
 

@@ -16,7 +16,7 @@ from shardkv_node.backup.dump_file import read_slices
 from shardkv_node.backup.size_checks import check_table_sizes, unit_bytes_max
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.tables.format import Footer, encode_footer
-from shardkv_node.engine.transfer.outgoing import decode_manifest
+from shardkv_node.engine.transfer.pin_manifest import decode_manifest
 from tests.shardkv.backup.world import GOLDEN
 
 LIMIT = unit_bytes_max(Limits())

@@ -5,7 +5,7 @@ Invariant: a snapshot is installed by one group of manifest edits: it is complet
 
 from shardkv_node.engine.store_core import StoreCore, StorePart
 from shardkv_node.engine.store_tablets import with_hidden_tablet
-from shardkv_node.engine.transfer.outgoing import PinManifest
+from shardkv_node.engine.transfer.pin_manifest import PinManifest
 from shardkv_node.engine.transfer.staging import StagingImport
 from shardkv_node.engine.write_admission import WriteAdmission
 

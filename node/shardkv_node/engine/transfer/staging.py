@@ -31,7 +31,7 @@ from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.output import TableOutput
 from shardkv_node.engine.tables.reader import SSTable, verify_file
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
-from shardkv_node.engine.transfer.outgoing import PinManifest
+from shardkv_node.engine.transfer.pin_manifest import PinManifest
 from shardkv_node.engine.writes.history_rows import shifted_row
 
 

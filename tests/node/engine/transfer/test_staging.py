@@ -14,7 +14,7 @@ from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns,
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
-from shardkv_node.engine.transfer.outgoing import decode_manifest
+from shardkv_node.engine.transfer.pin_manifest import decode_manifest
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
