@@ -1,6 +1,7 @@
 """The `shardkv` command. Commands parse and print; the work is done by the clients, `Admin` and the launcher.
 
     main                            `TASKS` names the module of each command; the exit codes
+    brief                           the commands that load only the modules that they use
     command_line                    options before the command, and empty ones
     json_output                     the one object with the result and the error
     options, admin_options          the options and output formats that commands share

@@ -18,6 +18,7 @@ lazy from difflib import get_close_matches
 import click
 
 from shardkv import __version__
+from shardkv.cli.brief import BRIEF, load_modules_on_use
 from shardkv.cli.command_line import CommandLine
 from shardkv.cli.json_output import OUTPUT, JsonOutput, current_output
 from shardkv.cli.options import keyspaces
@@ -101,17 +102,8 @@ SUGGESTIONS = {
 }
 """What users mean by names that are spelled unlike any command, or like the wrong one."""
 
-BRIEF = {"put", "get", "delete", "pop", "incr", "batch", "exists", "ttl", "expire", "persist", "scan", "range", "count"}
-"""Commands that make one call, and would spend most of their time on imports. They load only the modules that they use.
-Others must not: an upgrade may replace the files while they run."""
 GC_THRESHOLD = 50_000
 """With Python's default, collections take a tenth of the time of the imports."""
-
-
-def _may_be_lazy(importer: str | None, *_: object) -> bool:
-    """Leave other libraries alone, since they may import a module only for its effect."""
-    package = (importer or "").partition(".")[0]
-    return package in ("shardkv", "msgspec") or package in sys.stdlib_module_names
 
 
 class LazyGroup(click.Group):
@@ -127,9 +119,8 @@ class LazyGroup(click.Group):
         location = COMMANDS[cmd_name][0] if cmd_name in COMMANDS else HIDDEN.get(cmd_name)
         if location is None:
             return None
-        if self.owns_process and cmd_name in BRIEF:
-            sys.set_lazy_imports_filter(_may_be_lazy)
-            sys.set_lazy_imports("all")
+        if cmd_name in BRIEF:
+            load_modules_on_use(ctx)
         module, _, name = location.partition(":")
         command: click.Command = getattr(import_module(module), name)
         return command

@@ -7,13 +7,17 @@ import pkgutil
 import subprocess
 import sys
 import typing
+from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
-from shardkv.cli.main import BRIEF
+from shardkv import Client, Table
+from shardkv.cli.brief import BRIEF, BRIEF_INPUT_BYTES, has_brief_input
 from tests.releases.surface import CLASSES, PACKAGES
 
 LAYERS = ("locks.lock", "logs.entries", "queues.format", "tables.table", "topics.payloads", "admin", "client.aio")
@@ -38,12 +42,24 @@ NEVER_LATE = {
 """By importer: the modules that are missing after the imports of a server, and cannot be needed while it serves."""
 
 
+@dataclass
+class Person:
+    id: int
+    name: str
+
+
 def modules_after(program: str) -> dict[str, str]:
     """Run a program, and return the files of the product's modules that it has loaded, by name."""
     report = "{name: vars(module).get('__file__', '') for name, module in sys.modules.items() if 'shardkv' in name}"
     code = f"{program}\nimport json, sys; print(json.dumps({report}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     return json.loads(done.stdout.splitlines()[-1])
+
+
+def modules_of_command(*words: str, exit_code: int = 0) -> dict[str, str]:
+    """Like `modules_after`, for a command line that has the process to itself."""
+    start = f"import sys; from shardkv.cli.main import main; sys.argv = {['shardkv', *words]}"
+    return modules_after(f"{start}; assert main() == {exit_code}; print()")
 
 
 def module_of(parent: str, name: str) -> str:
@@ -100,11 +116,44 @@ def test_each_brief_command_works_with_only_the_modules_that_it_uses(shared_clus
     lines += ["scan --show-cursor", "range a b --json", "count", "pop a", "delete b"]
     assert {line.split()[0] for line in lines} == BRIEF
     for line in lines:
-        arguments = ["shardkv", *target, *line.split()]
-        loaded = modules_after(
-            f"import sys; from shardkv.cli.main import main; sys.argv = {arguments}; assert not main(); print()"
-        )
+        loaded = modules_of_command(*target, *line.split())
         assert "shardkv.transactions.attempt" not in loaded or line.startswith("batch"), line
+
+
+@pytest.mark.long
+def test_a_small_import_works_with_only_the_modules_that_it_uses(shared_cluster, tmp_path, monkeypatch):
+    def run(line, exit_code=0):
+        target = ["--router", shared_cluster.address, "--keyspace", keyspace]
+        return modules_of_command(*target, *line.split(), exit_code=exit_code)
+
+    monkeypatch.chdir(tmp_path)
+    keyspace = shared_cluster.new_keyspace()
+    Path("a.csv").write_text("id,name\n1,ann\n2,bob\n")
+    Path("twice.jsonl").write_text('{"id": 1}\n{"id": 1}\n')
+    Path("large.csv").write_text(f"id,name\n1,{'n' * BRIEF_INPUT_BYTES}\n")
+    pq.write_table(pa.table({"id": [3], "name": ["cy"]}), "a.parquet")
+    assert "shardkv.control.planning.planner" not in run("import a.csv --key b{id} --bulk --replace --yes")
+    run("import twice.jsonl --key id --bulk --replace --yes", exit_code=2)
+    assert "shardkv.tables.checks" not in run("import a.parquet --key p{id} --jobs 2")
+    assert "shardkv.tables.checks" in run("import large.csv --key l{id}")
+    with Client(shared_cluster.address, keyspace=keyspace) as db:
+        assert [*db.scan(keys_only=True)] == [b"b1", b"b2", b"l1", b"p3"]
+        people = db.table(Table("people", Person, key="id", indexes={"name": "name"}))
+        people.migrate()
+        assert "shardkv.logs.format" not in run("table import people a.csv")
+        assert people.get(2) == Person(2, "bob")
+
+
+def test_only_small_local_files_are_brief_input(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("a").write_bytes(bytes(BRIEF_INPUT_BYTES))
+    Path("-").touch()
+    assert has_brief_input(["a"])
+    assert not any(map(has_brief_input, [["a", "a"], ["-"], ["."], ["/dev/null"], ["s3://bucket/a"]]))
+
+
+def test_a_bulk_load_does_without_the_store():
+    assert "shardkv_node.engine.store_core" not in modules_after("import shardkv_node.bulk")
 
 
 def public_callables():

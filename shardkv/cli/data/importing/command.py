@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from shardkv.cli.brief import has_brief_input, load_modules_on_use
 from shardkv.cli.data.workers import task_map, worker_options
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
@@ -326,6 +327,8 @@ def _from_redis(
 def _from_files(target: ClientOptions, files: tuple[str, ...], given: dict[str, Any], *, resume: bool) -> None:
     if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
+    if has_brief_input(files):
+        load_modules_on_use(click.get_current_context())
     if given.pop("bulk"):
         del given["check_all_keys"]  # a build always does
         given["build_dir"] = given["build_dir"] or "."

@@ -11,14 +11,13 @@ import msgspec
 from shardkv.base.extras import require_extras
 from shardkv.base.units import counted
 from shardkv.base.units import table as aligned
+from shardkv.cli.brief import has_brief_input, load_modules_on_use
 from shardkv.cli.data.export import is_stdout, is_stream
 from shardkv.cli.data.export_names import FORMAT_NAMES, choose_format
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
 from shardkv.cli.data.importing.command import FileOrUrl, accepting_options, choosing_options, reading_options
 from shardkv.cli.data.outages import despite_overload
 from shardkv.cli.data.tables.catalog import stored_table, table_names
-from shardkv.cli.data.tables.exporting import TableExport
-from shardkv.cli.data.tables.saving import one_line
 from shardkv.cli.data.workers import worker_options
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.key_arguments import TEXT_KEY, key_options
@@ -42,6 +41,8 @@ from shardkv.importing.descriptions import DELIMITER_OF
 from shardkv.importing.reader import FORMATS
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 lazy from shardkv.cli.data.importing.files import show_counts, shown, store_files
+lazy from shardkv.cli.data.tables.exporting import TableExport
+lazy from shardkv.cli.data.tables.saving import one_line
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.importing.records import CellOptions, RecordRules, known_fields
 lazy from shardkv.tables.reports import TableProgress
@@ -408,6 +409,8 @@ def import_records(
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
     if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
+    if has_brief_input(files):
+        load_modules_on_use(click.get_current_context())
     cells = CellOptions(
         types=types,
         decimal_comma=decimal_comma,
