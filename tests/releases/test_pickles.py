@@ -31,8 +31,10 @@ sys.path.append(sys.argv[2])  # for the record type of the table
 for name, entry in json.load(open(sys.argv[1])).items():
     try:
         assert type(pickle.loads(base64.b64decode(entry["pickle"]))).__name__ == name
-    except Exception as error:
-        print(name, repr(error))
+    except TypeError as error:  # a class has new fields
+        assert "Extra positional arguments" in str(error), name
+    else:
+        print(name)
 """
 
 
@@ -131,9 +133,11 @@ def test_new_pickles_pin_no_further_module():
 
 
 @pytest.mark.long
-def test_the_last_release_loads_new_pickles(tmp_path):
+def test_the_last_release_loads_new_pickles_without_new_fields(tmp_path):
     pytest.importorskip("pydantic")
     known = pickles_of(LAST_VERSION)
     entries = {name: entry for name, entry in make_pickles.pickles().items() if name in known}
     (tmp_path / "new.json").write_text(json.dumps(entries))
-    assert release(LAST).run(LOAD_ALL, str(tmp_path / "new.json"), str(GOLDEN.parents[2])) == ""
+    loaded = {*release(LAST).run(LOAD_ALL, str(tmp_path / "new.json"), str(GOLDEN.parents[2])).split()}
+    errors = {name for name, entry in known.items() if "code" in entry["contents"] and "hint" in entry["contents"]}
+    assert {"Event", "KeyPartition", "Limits", "ShardKVError", "Table", "WriteBatch", *errors} <= loaded
