@@ -3,6 +3,8 @@
 `os.fork` runs a hook for this. A server written in C, such as uWSGI, forks without Python's hooks. So each entry point
 of such an object also calls `notice_fork` before it uses its state. Hot paths test `SAME_PROCESS[0]` first, which costs
 neither a function call nor, on Linux, a system call.
+
+The locks inside a C library cannot be reset. `fork_lock` keeps a fork from copying them while they are held.
 """
 
 import _thread
@@ -35,7 +37,7 @@ SAME_PROCESS = memory_wiped_on_fork() or _PidMark()
 SAME_PROCESS[0] = 1
 
 _fork_aware: WeakSet[ForkAware] = WeakSet()
-_reset_locks: dict[int, _thread.RLock] = {}
+_fork_locks: dict[int, _thread.RLock] = {}
 """A lock for each pid, because an inherited one may be held by a thread that the child lacks."""
 
 
@@ -45,16 +47,28 @@ def call_on_fork(holder: ForkAware) -> None:
     _fork_aware.add(holder)
 
 
+def fork_lock() -> _thread.RLock:
+    """Return the lock that `os.fork` waits for. Hold it only to compute: never wait for a peer or log under it."""
+    return _fork_locks.setdefault(os.getpid(), _thread.RLock())
+
+
 def notice_fork() -> None:
     """Reset all objects if this is a new child. Other threads that call this wait until that is done."""
     if SAME_PROCESS[0]:
         return
-    with _reset_locks.setdefault(os.getpid(), _thread.RLock()):
+    with fork_lock():
         if not SAME_PROCESS[0]:
             for holder in list(_fork_aware):
                 holder.on_fork()
             SAME_PROCESS[0] = 1
 
 
+def _start_child() -> None:
+    _fork_locks.clear()  # the parent's is held, and a descendant may get its pid
+    notice_fork()
+
+
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=notice_fork)
+    os.register_at_fork(
+        before=lambda: fork_lock().acquire(), after_in_parent=lambda: fork_lock().release(), after_in_child=_start_child
+    )

@@ -5,6 +5,10 @@
 
 Invariants: a peer's certificate is always verified. Files that cannot be loaded never replace those in use, and neither
 does a certificate that clients would refuse while they accept the current one.
+
+Loading certificates, starting a connection and each step of its handshake hold `fork_lock`. They release the GIL and
+take locks that all threads share, of the context and of OpenSSL. A child that inherited one would hang when it
+connects. Encryption uses only the state of its connection, which a child drops.
 """
 
 import logging
@@ -16,6 +20,7 @@ from dataclasses import dataclass
 from time import monotonic
 lazy import hashlib
 
+from shardkv.base.forks import fork_lock
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB
 from shardkv.transport.address import is_socket
@@ -95,7 +100,8 @@ class Tls:
         return self._contexts
 
     def _new_contexts(self, contents: tuple[bytes, ...]) -> Contexts:
-        contexts = _load(self._paths, contents)
+        with fork_lock():
+            contexts = _load(self._paths, contents)
         if self._is_member:  # only now: a context must not change while other threads connect with it
             contexts.client.set_alpn_protocols([MEMBER_MARK.decode()])
         return contexts
@@ -157,7 +163,8 @@ class TlsStream:
     def __init__(self, context: ssl.SSLContext, peer_name: str | None, fingerprint: bytes = b"") -> None:
         self.context = context
         self._received, self._to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._received, self._to_send, peer_name is None, peer_name)
+        with fork_lock():
+            self._tls = context.wrap_bio(self._received, self._to_send, peer_name is None, peer_name)
         self.fingerprint = fingerprint
         """SHA-256 of the server's certificate. A client has it after the handshake."""
         self.ended = False
@@ -167,7 +174,8 @@ class TlsStream:
         """Continue the handshake, and return whether it is complete. Then send `output()`, also after an error."""
         self._received.write(data)
         try:
-            self._tls.do_handshake()
+            with fork_lock():
+                self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
         if not self._tls.server_side:

@@ -25,7 +25,7 @@ import os
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any
-lazy from hmac import compare_digest, digest
+lazy from hmac import HMAC, compare_digest
 
 import msgspec
 
@@ -243,4 +243,5 @@ def is_proof(given: bytes | None, expected: bytes | None) -> bool:
 
 
 def _proof(secret: bytes, side: bytes, client: bytes, server: bytes) -> bytes:
-    return digest(secret, side + client + server, "sha256")
+    # Unlike `hmac.digest`, this keeps the GIL. So no other thread can fork while it holds a lock of OpenSSL.
+    return HMAC(secret, side + client + server, "sha256").digest()
