@@ -85,11 +85,16 @@ class Copies:
                 self._cluster.history.add_power_loss(keyspace, extent, self._cluster.conditions.synced_until(name))
 
     def has_witness(self, topology, shard, name):
-        """Whether the guarantees let a node go back in time now, as far as this shard is concerned."""
+        """Whether the guarantees let a node go back in time now, as far as this shard is concerned.
+
+        Any process may abort a move at any time. Its target is then no witness, if all original replicas were in sync.
+        """
         if shard.restoring or shard.doubt is not None:
             return False
         intact = {*self.intact(topology, shard)} - {name}
         rolled_back = {*self.intact(topology, shard, disks_only=True)} - intact
+        if shard.change is not None and {*shard.isr} == {*shard.holders}:
+            intact.discard(shard.change.target)
         return bool(intact) and (name not in shard.isr or len(rolled_back) < shard.min_isr)
 
     def excuse_unwitnessed(self, before, topology):

@@ -78,6 +78,20 @@ def target_of_an_aborted_move_has_the_last_complete_copy():
     return _expect_all_keys(story)
 
 
+def source_of_an_only_copy_loses_its_disk_during_the_move():
+    """The target keeps every write for the recovery. It is no witness, so no fault may roll the source back."""
+    story, source, target = _begin(nodes=2, replicas=1)
+    put_back = story.faults.take_snapshot(source)
+    _write()
+    with patch.object(ReplicaMove, "_may_commit", lambda move: False):
+        story.admin.move_shard(1, target)
+        story.wait(lambda: target in story.cluster.topology.shards[1].isr)
+        story.faults.lose_disk(source, 0.1), run(0.5)
+        put_back(), run(4)
+    story.audit = lambda: _expect_all_keys(story)  # after the operator has followed the advice
+    return story
+
+
 def aborted_move_keeps_its_target_in_place_of_a_lost_follower():
     """The job says what has happened, and its advice works."""
     story, primary, follower, source, target = _begin(nodes=4)
