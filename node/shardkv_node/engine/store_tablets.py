@@ -5,6 +5,7 @@ A tablet whose writes have ids also has a *hidden tablet*, which remembers these
 Invariants:
   - tablet numbers are never reused, not even after a crash;
   - each change is one group of manifest edits: when the call returns, it is durable; if it fails, nothing has changed.
+    With `waits=False`, it is durable only after `Catalog.when_synced`, and the caller must not rely on it before.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -64,11 +65,11 @@ class StoreTablets:
         """Create an empty tablet and return its number, which was never used in this store. Durable on return."""
         return self.create_many([label])[0]
 
-    def create_many(self, labels: Sequence[bytes]) -> list[int]:
-        """Create an empty tablet for each label by one edit, and return their numbers. Durable on return."""
+    def create_many(self, labels: Sequence[bytes], *, waits: bool = True) -> list[int]:
+        """Create an empty tablet for each label by one edit, and return their numbers."""
         self._health.require_open()
         created = [self.new(number, label, 0) for number, label in enumerate(labels, self._catalog.state.next_tablet)]
-        self.change([(tablet, []) for tablet in created])
+        self.change([(tablet, []) for tablet in created], waits=waits)
         return [tablet.number for tablet in created]
 
     def reserve_numbers(self, count: int) -> int:
@@ -77,11 +78,11 @@ class StoreTablets:
         self._catalog.commit([NumbersEdit(self._catalog.state.next_file, first + count)])
         return first
 
-    def drop(self, *numbers: int) -> None:
-        """Drop tablets with one sync, and delete their data; durable on return. Requires: no group in flight."""
+    def drop(self, *numbers: int, waits: bool = True) -> None:
+        """Drop tablets with one sync, and delete their data. Requires: no group in flight."""
         self._health.require_open()
         self._groups.require_idle()
-        self.change([], [each for number in numbers for each in with_hidden_tablet(self.find(number))])
+        self.change([], [each for number in numbers for each in with_hidden_tablet(self.find(number))], waits=waits)
         for number in numbers:
             self.on_drop(number)
 
@@ -94,9 +95,11 @@ class StoreTablets:
         created: Sequence[tuple[Tablet, Sequence[Sequence[TableMeta]]]],
         dropped: Sequence[int] = (),
         extra_edits: Sequence[Edit] = (),
+        *,
+        waits: bool = True,
     ) -> None:
         """Create and drop tablets by one atomic group of edits: see `Catalog.change_tablets`."""
-        self._catalog.change_tablets(created, dropped, self._log.position, extra_edits)
+        self._catalog.change_tablets(created, dropped, self._log.position, extra_edits, waits=waits)
         link_hidden_tablets(self._by_number, [tablet for tablet, _ in created])
         if dropped:
             self.on_tables_gone()

@@ -289,8 +289,8 @@ class Reconciler:
         """Create all new tablets, then adopt and drop in the order of the steps, then remove fences."""
         new_labels = [step.label for step in steps if isinstance(step, Create)]
         for first in range(0, len(new_labels), BATCH_TABLETS_MAX):
-            self._context.store.tablets.create_many(new_labels[first : first + BATCH_TABLETS_MAX])
-            await self._yield_to_loop()
+            self._context.store.tablets.create_many(new_labels[first : first + BATCH_TABLETS_MAX], waits=False)
+            await self._context.manifest_synced()
         drops: list[Drop] = []
         for step in steps:
             if isinstance(step, Adopt):
@@ -308,7 +308,9 @@ class Reconciler:
     async def _adopt(self, step: Adopt, number: int) -> None:
         failpoint("owner.adopt")
         started = monotonic()
-        await self._context.between_groups(partial(self._context.store.incoming.adopt_staging, number, step.label))
+        adopt = partial(self._context.store.incoming.adopt_staging, number, step.label, waits=False)
+        await self._context.between_groups(adopt)
+        await self._context.manifest_synced()
         log.info("tablet_adopted label=%s ms=%.1f", step.label.decode(), 1000 * (monotonic() - started))
         failpoint("owner.serve")
 
@@ -351,8 +353,8 @@ class Reconciler:
                 failpoint("owner.drop" if is_deleted else "source.drop")
                 log.info("tablet_dropped label=%s why=%r", step.label.decode(), step.why)
                 self._replication.storage.end(number)
-            await self._context.between_groups(partial(self._context.store.tablets.drop, *numbers))
-            await self._yield_to_loop()
+            await self._context.between_groups(partial(self._context.store.tablets.drop, *numbers, waits=False))
+            await self._context.manifest_synced()
 
     def _note_reports(self, diff: TopologyDiff, steps: Iterable[Step]) -> None:
         already_logged = set(self.orphaned.values())

@@ -54,11 +54,11 @@ class Incoming(StorePart):
         if replaced:
             self._tablets.on_drop(replaced)
 
-    def adopt_staging(self, number: int, label: bytes) -> None:
-        """Give a staging tablet its final label and let it accept writes; durable on return.
+    def adopt_staging(self, number: int, label: bytes, *, waits: bool = True) -> None:
+        """Give a staging tablet its final label and let it accept writes. `waits`: as for `Catalog.commit`.
 
         This also works after a restart, and can be repeated.
         """
         tablet = self._tablets.find(number)
-        self._catalog.relabel(with_hidden_tablet(tablet), label)
+        self._catalog.relabel(with_hidden_tablet(tablet), label, waits=waits)
         tablet.fenced = False
