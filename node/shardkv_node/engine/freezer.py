@@ -4,7 +4,8 @@ Invariants:
   - memtables are frozen only between groups, together with their log segment: so the segments of a
     generation hold the same rows as its memtables, and are deleted after their flush;
   - a freeze waits for the disk in the background, which delays writes, but not reads. A long unsynced part of the
-    segment is synced before, while writes continue. Full memtables also let deletions of files finish first.
+    segment is synced before, while writes continue. Full memtables also let deletions of files finish first;
+  - a node freezes a few tablets at a time. Writes wait until the last step, so all still end at the same group.
 """
 
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from functools import partial
 
 from shardkv.errors import StorageError
 from shardkv_node.engine.compaction.flusher import Generation
+from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.store_core import StoreCore, StorePart
 from shardkv_node.engine.tables.row_cache import RowCache
 from shardkv_node.engine.tablets.tablet import Tablet
@@ -19,6 +21,8 @@ from shardkv_node.engine.write_admission import WriteAdmission
 
 FREEZE_UNSYNCED_BYTES = 1024 * 1024
 """A segment with more unsynced bytes than this is synced before the freeze."""
+FROZEN_TABLETS_MAX = 64
+"""Tablets that are frozen in one step, which then takes about a millisecond."""
 
 
 class Freezer(StorePart):
@@ -110,13 +114,30 @@ class Freezer(StorePart):
 
     def _on_rolled(self, error: StorageError | None, *, cached: bool) -> None:
         if error is None:
-            self._groups.freezing = False
-            self._pass_to_flush(cached=cached)
-            self._groups.run_waiting()
+            self._freeze_some([*self._catalog.tablets.values()], {}, cached=cached)
+        else:
+            self._maintenance.resume()
+
+    def _freeze_some(self, waiting: list[Tablet], frozen: dict[Tablet, Memtable], *, cached: bool) -> None:
+        """Replace the active memtables of the `waiting` tablets with empty ones, and add them to `frozen`."""
+        if self._health.closed:
+            return
+        later = self._core.jobs.later
+        count = FROZEN_TABLETS_MAX if later else len(waiting)
+        for tablet in waiting[:count]:
+            if tablet.number in self._catalog.tablets and len(tablet.active):
+                frozen[tablet] = tablet.freeze(cached=cached)
+                self._background.submit(partial(_update_cache, self._catalog.row_cache(tablet.number), tablet))
+        if later and len(waiting) > count:
+            later(partial(self._freeze_some, waiting[count:], frozen, cached=cached))
+            return
+        self._groups.freezing = False
+        self._pass_to_flush(frozen)
+        self._groups.run_waiting()
         self._maintenance.resume()
 
-    def _pass_to_flush(self, *, cached: bool) -> None:
-        """Replace the active memtables with empty ones. Requires: the log segment was just replaced."""
+    def _pass_to_flush(self, frozen: dict[Tablet, Memtable]) -> None:
+        """Requires: nothing was written since the log segment was replaced."""
         segments, self._log.closed_segments = self._log.closed_segments, []
         tablets = self._catalog.tablets
         flushed = {number: tablet.flushed_version for number, tablet in self._catalog.state.tablets.items()}
@@ -125,15 +146,12 @@ class Freezer(StorePart):
             next_segment=self._log.segment.number,
             # Also tablets whose writes left no row: their versions are deleted with the segments.
             upto={n: tablet.last_version for n, tablet in tablets.items() if tablet.last_version > flushed[n]},
-            memtables={
-                number: tablet.freeze(cached=cached) for number, tablet in tablets.items() if len(tablet.active)
-            },
+            # Between two steps, a split may have flushed a tablet alone.
+            memtables={tablet.number: memtable for tablet, memtable in frozen.items() if memtable in tablet.frozen},
             resident_bytes=self._groups.active_bytes,
         )
         self._groups.active_bytes = 0
         self._flusher.frozen.append(generation)
-        for number in generation.memtables:
-            self._background.submit(partial(_update_cache, self._catalog.row_cache(number), tablets[number]))
 
 
 def _update_cache(rows: RowCache, tablet: Tablet) -> bool:

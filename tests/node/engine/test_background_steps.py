@@ -7,20 +7,25 @@ import random
 import sys
 from collections import deque
 from dataclasses import replace
+from math import inf
 
 import pytest
 
+from shardkv_node.engine import freezer
 from shardkv_node.engine.compaction import flusher
-from shardkv_node.engine.rows.columns import PUT
+from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
+from shardkv_node.engine.tables.read_counts import BYTES_READ
+from shardkv_node.engine.tablets.dead_rows import sample_at
+from shardkv_node.engine.tablets.live_rows import LiveRows
 from shardkv_node.engine.writes.write_request import WriteRequest
-from tests.node.engine.compaction.world import OPTIONS, World
+from tests.node.engine.compaction.world import NOW_MS, OPTIONS, World
 from tests.node.engine.held_work import PausedRunner
-from tests.node.engine.store_driver import commit, open_store, scan
+from tests.node.engine.store_driver import commit, commit_write, open_store, scan
 
 CALLS_MAX = 6000
 """A call takes about half a microsecond, with the work around it."""
 MANY = [60, pytest.param(160, marks=pytest.mark.long)]
-"""Tablets. A freeze is one step for all of them, and reaches the limit at 180."""
+"""Tablets."""
 
 
 class SteppedWorld(World):
@@ -101,6 +106,50 @@ def test_compactions_of_all_tablets(tablets):
         assert world.store.maintenance.idle and len(world.store.catalog.files) == tablets
 
 
+def test_a_freeze_of_many_tablets():
+    world = SteppedWorld(400)
+    world.write([b"key"])
+    world.step(world.store.freezer.flush)
+    while not world.store.flusher.frozen:
+        assert world.store.admission.stalled and not world.store.maintenance.flushed
+        world.step(world.waiting.popleft())
+    assert [*world.store.flusher.frozen[0].memtables] == world.tablets and not world.store.admission.stalled
+
+
+def test_a_split_flushes_its_tablet_between_the_steps_of_a_freeze(monkeypatch):
+    monkeypatch.setattr(freezer, "FROZEN_TABLETS_MAX", 1)
+    world = SteppedWorld(2)
+    world.write([b"a", b"z"])
+    split = world.store.splitter.split(world.tablet, b"m", (b"left", b"right"), keep_whole=True)
+    world.store.freezer.flush()
+    later_steps, world.waiting = world.waiting, deque()
+    world.runner._post = lambda call: call()
+    world.runner.run_all()
+    assert world.store.groups.freezing and world.store.tablets.find(world.tablet).in_tables
+    while later_steps or world.runner.waiting:
+        later_steps.popleft()() if later_steps else world.runner.run_next()
+    assert world.store.maintenance.flushed
+    assert [[*scan(world.store, each)] for each in (*split.outcome, world.tablets[1])] == [[b"a"], [b"z"], [b"a", b"z"]]
+
+
+def test_no_sample_reads_a_large_value():
+    world, value = SteppedWorld(1), random.Random(1).randbytes(100_000)
+    for keys, ttl_ms in ([b"expired", b"live", b"replaced"], 1000), ([b"live"], 9000), ([b"replaced"], 9000):
+        values = [value] * len(keys)
+        commit_write(world.store, WriteRequest(world.tablet, keys, PUT_EXPIRING, values, expiries=NOW_MS + ttl_ms))
+        world.run(world.store.freezer.flush)
+    tablet, counts = world.store.tablets.find(world.tablet), world.store.catalog.files.descriptors.counts
+    before, sizes = counts[BYTES_READ], []
+    for world.passed_s, live_rows in (0, 3), (2, 2):
+        samples = [sample_at(tablet, (at + 0.5) / 5, is_shared=bool, bytes_max=inf) for at in range(5)]
+        assert sum(not each.is_dead for each in samples) == live_rows
+        rows = LiveRows(tablet)
+        while not rows.is_current:
+            rows.step(inf)
+        sizes.append(round(rows.size().data_bytes / len(value)))
+    assert sizes == [3, 2] and counts[BYTES_READ] - before < len(value)
+
+
 def test_the_samples_of_dead_rows():
     world, chance = SteppedWorld(2), random.Random(1)
     for _ in range(3):
@@ -110,6 +159,14 @@ def test_the_samples_of_dead_rows():
         world.write([b"never idle"])
         world.rest(1)
     assert len(world.store.catalog.files) == 2
+
+
+def test_the_search_for_a_middle_key():
+    world, chance = SteppedWorld(1), random.Random(1)
+    for _ in range(3):
+        world.write([chance.randbytes(8).hex().encode() for _ in range(300)], chance.randbytes(4000))
+        world.run(world.store.freezer.flush)
+    assert b"7" < world.step(lambda: world.store.tablets.middle_key(world.tablet)) < b"9"
 
 
 def test_the_dump_for_a_move_or_backup():

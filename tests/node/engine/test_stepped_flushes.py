@@ -1,4 +1,4 @@
-"""Writes, splits, merges, drops, moves and crashes, in random order between the steps of flushes and compactions."""
+"""Writes, splits, merges, drops, moves and crashes, at random between the steps of freezes, flushes and compactions."""
 
 import random
 from collections import deque
@@ -7,6 +7,7 @@ from math import inf
 
 import pytest
 
+from shardkv_node.engine import freezer
 from shardkv_node.engine.compaction import compactor, flusher
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import DELETE, PUT
@@ -45,7 +46,7 @@ class SteppedStore:
             kind = self.chance.choice((PUT, PUT, DELETE))
             write = WriteRequest(tablet, keys, kind, [value * (kind == PUT)] * len(keys))
             write.token = (b"%016d" % tablet, self.writes)
-            if not self.store.tablets.is_fenced(tablet):
+            if not (self.store.tablets.is_fenced(tablet) or self.store.groups.freezing):
                 assert commit_write(self.store, write).error is None
                 self.rows |= dict.fromkeys(keys, value)
                 for key in keys * (kind == DELETE):
@@ -76,6 +77,8 @@ class SteppedStore:
             self.change = splitter.split(tablet, keys[cut], (b"t", b"t"), keep_whole=True), [keys[:cut], keys[cut:]]
 
     def end_change(self):
+        if self.store.groups.freezing:
+            return
         if self.change is not None and (outcome := self.change[0].outcome) is not None:
             (rewrite, keys), self.change = self.change, None
             for source in rewrite.sources:
@@ -84,6 +87,8 @@ class SteppedStore:
             self.shards = sorted([*kept, *zip(outcome, keys, strict=True)], key=lambda shard: shard[1])
 
     def move(self):
+        while self.store.groups.freezing:
+            self.step()
         tablet, keys = self.chance.choice(self.shards)
         folder = f"/data/{self.vfs.operations}"
         target = Store.open(folder, OPTIONS, vfs=self.vfs, post=lambda call: call(), syncer=InlineSyncer())
@@ -116,6 +121,7 @@ class SteppedStore:
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 def test_nothing_between_the_steps_loses_a_row_or_leaves_a_file(monkeypatch, seed):
     monkeypatch.setattr(flusher, "INSTALLED_TABLETS_MAX", 1 + seed % 3)
+    monkeypatch.setattr(freezer, "FROZEN_TABLETS_MAX", 1 + seed % 5)
     monkeypatch.setattr(compactor, "STEP_CHECKS", 2)
     world = SteppedStore(seed)
     weights = {

@@ -73,6 +73,7 @@ CONSTANTS = {
 """By module: the small value of each."""
 COMPANIONS = {
     "COPY_BYTES_MIN": (f"{ENGINE}.compaction.flusher", "INSTALLED_TABLETS_MAX", 1),
+    "_WRITE_ROWS": (f"{ENGINE}.freezer", "FROZEN_TABLETS_MAX", 1),
     "_GATHER_BYTES": (f"{ENGINE}.compaction.compactor", "STEP_CHECKS", 2),
     "LARGE_BLOCK_BYTES": (f"{ENGINE}.tables.large_rows", "VALUE_BYTES_MIN", 320),
     "LEARNED_BYTES_MAX": (f"{ENGINE}.tables.table_index", "AVOIDED_BLOCK_BYTES", 320),

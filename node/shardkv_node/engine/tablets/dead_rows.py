@@ -2,6 +2,7 @@
 
 The counts of a table cannot tell: a small delete may hide a large value, and one table may mix short and long TTLs.
 A sample is the row at some byte of the files, so the share of dead samples estimates the share of dead bytes.
+A large value is not read if its table has a head for it (tables/large_rows.py).
 """
 
 from bisect import bisect_right
@@ -10,8 +11,9 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from shardkv_node.engine.memtable.cells import cell_version
-from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, Columns, concat
+from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, concat
 from shardkv_node.engine.tables.clipped import ClippedTable
+from shardkv_node.engine.tables.large_rows import LargeRow
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tablets.tablet import Tablet
 
@@ -28,6 +30,16 @@ class RowSample(NamedTuple):
     read_bytes: int = 0
 
 
+class _SampledRow(NamedTuple):
+    """A row without its value."""
+
+    key: bytes
+    kind: int
+    version: int
+    expiry_ms: int
+    read_bytes: int
+
+
 class BlockTooLarge(Exception):
     """The block of a sample was not read."""
 
@@ -41,26 +53,24 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
     tables = list(tablet.tables())
     number, position = choose([table.meta.size for table in tables], position)
     table = tables[number]
-    rows, position = _block_at(table.table if isinstance(table, ClippedTable) else table, position, bytes_max)
-    sizes = [len(key) + len(value) for key, value in zip(rows.keys, rows.values, strict=True)]
-    row, _ = choose(sizes, position)
-    key, expiry_ms, name = rows.keys[row], rows.expiry(row), table.meta.file_name
+    row = _row_at(table.table if isinstance(table, ClippedTable) else table, position, bytes_max)
+    key, name = row.key, table.meta.file_name
     pieces = [each.meta for each in tables if each.meta.file_name == name]
     if not any(piece.low <= key < piece.high for piece in pieces):
-        return RowSample(is_dead=not is_shared(name), read_bytes=sum(sizes))
-    if rows.kind(row) == DELETE or NO_EXPIRY != expiry_ms <= tablet.clock():
-        return RowSample(is_dead=True, read_bytes=sum(sizes))
-    version = rows.version(row)
-    del rows  # the lookup reads the value again, and it may be huge
-    newest = tablet.view.tables.find(key)  # a sample is not worth caching
-    if newest is not None and cell_version(newest) != version:
-        return RowSample(is_dead=True, read_bytes=sum(sizes) + len(newest))
+        return RowSample(is_dead=not is_shared(name), read_bytes=row.read_bytes)
+    if row.kind == DELETE or NO_EXPIRY != row.expiry_ms <= tablet.clock():
+        return RowSample(is_dead=True, read_bytes=row.read_bytes)
+    newest = tablet.view.tables.find_head(key)  # a sample is not worth caching
+    if isinstance(newest, LargeRow) and newest.version != row.version:
+        return RowSample(is_dead=True, read_bytes=row.read_bytes)
+    if isinstance(newest, bytes) and cell_version(newest) != row.version:
+        return RowSample(is_dead=True, read_bytes=row.read_bytes + len(newest))
     is_hidden = any(memtable.get(key) is not None for memtable in tablet.memtables())
-    return RowSample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))
+    return RowSample(is_dead=False, is_hidden=is_hidden, expiry_ms=row.expiry_ms, read_bytes=2 * row.read_bytes)
 
 
-def _block_at(table: SSTable, position: float, bytes_max: float) -> tuple[Columns, float]:
-    """Return the rows of the block at this share of the table, and the position within them."""
+def _row_at(table: SSTable, position: float, bytes_max: float) -> _SampledRow:
+    """Return the row at this share of the table."""
     partitions = list(table.points())
     number, position = choose([size for _, size in partitions], position)
     blocks = list(table.block_points(number))
@@ -68,9 +78,13 @@ def _block_at(table: SSTable, position: float, bytes_max: float) -> tuple[Column
     expansion = table.meta.raw_bytes / table.meta.size
     if blocks[block][1] * expansion > bytes_max:
         raise BlockTooLarge
-    before = blocks[:block] or partitions[:number]
-    start, stop = before[-1][0] + b"\0" if before else b"", blocks[block][0] + b"\0"
-    return concat(list(table.chunks(start, stop))), position
+    before, last_key = blocks[:block] or partitions[:number], blocks[block][0]
+    if (head := table.large_row(last_key)) is not None:
+        return _SampledRow(last_key, head.kind, head.version, head.expiry_ms, read_bytes=0)
+    rows = concat(list(table.chunks(before[-1][0] + b"\0" if before else b"", last_key + b"\0")))
+    sizes = [len(key) + len(value) for key, value in zip(rows.keys, rows.values, strict=True)]
+    row, _ = choose(sizes, position)
+    return _SampledRow(rows.keys[row], rows.kind(row), rows.version(row), rows.expiry(row), sum(sizes))
 
 
 def choose(sizes: Iterable[int], position: float) -> tuple[int, float]:

@@ -152,7 +152,7 @@ class LiveRows:
         self._planned_for = self.tablet.view.tables
 
     def _newer_rows(self, own: SortedRun, sample: _Sample) -> Iterator[bytes]:
-        """Yield the cells of a sample's key in the newer tables in which it was not looked up yet."""
+        """Yield the cells of a sample's key in the newer tables that were not checked yet. Large ones are cut."""
         for run in takewhile(lambda each: each is not own, reversed(self._runs())):
             at = bisect_right(run.highs, sample.key)
             if at == len(run) or sample.key < run.lows[at] or run.tables[at].meta.file_name in sample.checked:
@@ -161,8 +161,8 @@ class LiveRows:
             if (lookup := self._lookups.get(table.meta)) is None:
                 lookup = self._lookups[table.meta] = TableLookup([table])
                 lookup.counts = UNREPORTED
-            if (cell := lookup.find(sample.key)) is not None:
-                yield cell
+            if (cell := lookup.find_head(sample.key)) is not None:
+                yield cell if isinstance(cell, bytes) else cell.cell()
 
     def _in_tables(self) -> Weighted:
         now_ms = self.tablet.clock()
@@ -224,8 +224,12 @@ def _not_in(memtables: list[Memtable], rows: Weighted) -> Weighted:
 def _read(table: SSTable | ClippedTable, sample: _Sample, bytes_max: float) -> int:
     """Find the row of a sample, and return the bytes that were read."""
     meta, (start, last_key, raw_bytes, position) = table.meta, block_at(table, sample.position)
+    whole = table.table if isinstance(table, ClippedTable) else table
+    if last_key < meta.high and (head := whole.large_row(last_key)) is not None:
+        sample.key, sample.expiry_ms = last_key, head.expiry_ms
+        return 0
     if raw_bytes > READ_BYTES and last_key < meta.high and not (meta.tombstones or meta.expiring):
-        sample.key = last_key  # a large row ends its block
+        sample.key = last_key  # a large row without a head ends its block
         return 0
     if raw_bytes > bytes_max:
         raise BlockTooLarge

@@ -144,17 +144,17 @@ def test_a_small_node_takes_no_sample_beside_the_flush_of_a_huge_write(monkeypat
     world.store.admission.lone_flush_bytes = 150_000
     world.put(KEYS[:50])
     world.compact()
-    monkeypatch.setattr(dead_rows, "concat", read_block := Mock(wraps=dead_rows.concat))
+    monkeypatch.setattr(dead_rows, "RowSample", sample := Mock(wraps=dead_rows.RowSample))
     with patch.object(world.store.jobs.runner, "submit") as submit:
         world.put(KEYS[:1], size=200_000)
         for _ in range(30):
             world.passed_s += 1
             world.store.tick()
-    assert not read_block.called
+    assert not sample.called
     world.store.jobs.runner.submit(*submit.call_args.args)
     world.put(KEYS[:1])
     world.work(15)
-    assert read_block.called
+    assert sample.called
 
 
 def test_a_small_node_samples_no_huge_row_beside_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +164,7 @@ def test_a_small_node_samples_no_huge_row_beside_a_job(monkeypatch: pytest.Monke
     world.compact()
     world.put(KEYS[:1], size=200_000)
     world.store.freezer.flush()
-    monkeypatch.setattr(dead_rows, "concat", read_block := Mock(wraps=dead_rows.concat))
+    monkeypatch.setattr(dead_rows, "RowSample", sample := Mock(wraps=dead_rows.RowSample))
     monkeypatch.setattr(reclaimer, "pick_expired", visit := Mock(wraps=pick_expired))
     with patch.object(world.store.jobs.runner, "submit") as submit:
         world.work(1)
@@ -172,10 +172,10 @@ def test_a_small_node_samples_no_huge_row_beside_a_job(monkeypatch: pytest.Monke
         world.work(20)
         visit.reset_mock()
         world.work(reclaimer.JOB_WAITS_MAX)
-    assert visit.called and not read_block.called
+    assert visit.called and not sample.called
     world.store.jobs.runner.submit(*submit.call_args.args)
     world.work(15)
-    assert read_block.called
+    assert sample.called
 
 
 def test_a_tablet_that_uses_up_the_waits_for_jobs_starves_no_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
