@@ -51,7 +51,7 @@ class Audience:
         self.interest = interest
         self.members: dict[AudienceMember, None] = {}
         self.joining: set[AudienceMember] = set()
-        """Those that wait for the feed before they become members."""
+        """The connections that wait for the feed before they become members."""
         self.feed = start_feed(KEYSPACE, interest.span, on_puts=self._deliver, on_end=self._on_end)
 
     def _deliver(self, puts: list[tuple[bytes, bytes]]) -> None:

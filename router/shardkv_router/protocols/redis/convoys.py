@@ -52,7 +52,7 @@ from shardkv_router.protocols.steps import Steps, let_others_run, wait_for
 log = logging.getLogger(__name__)
 
 MEMBERS_MAX = 64
-"""Of one transaction. Their scripts must finish well within a reservation."""
+"""The most members of one transaction. Their scripts must finish well within a reservation."""
 KEYS_MAX = 64
 """Work on more keys runs alone: it gains little, and together they might pass the limit of a transaction."""
 MIXED_PATIENCE_S = 1.0
@@ -100,7 +100,7 @@ class _ConvoyName(NamedTuple):
     """A database and a key."""
     rights: Hashable
     places: frozenset[str | int]
-    """Their nodes if it `is_mixed`, otherwise their shards."""
+    """The members' nodes if it `is_mixed`, otherwise their shards."""
     is_mixed: bool
 
 

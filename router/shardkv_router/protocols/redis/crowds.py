@@ -35,7 +35,7 @@ from shardkv_router.protocols.steps import done
 from shardkv_router.protocols.text_connection import SMALL_REPLY_BYTES, TextConnection
 
 CALLS_MAX = 200
-"""Of one kind and tick. With commands of less than 2 KiB, their frame is no larger than a router joins anyway."""
+"""The most calls of one kind and tick. With commands under 2 KiB, their frame is no larger than a router joins anyway."""
 
 _Call = tuple[Any, ...]
 """A connection, its command as received, and the key. A SET also has the value and TTL."""

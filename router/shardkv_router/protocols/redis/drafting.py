@@ -49,7 +49,7 @@ def _run_divided(run: OnDraft, draft: Draft, words: Words) -> Steps[Any]:
 
 
 def _long_msetnx(draft: Draft, words: Words) -> Steps[bool]:
-    """Like `msetnx`, in slices."""
+    """Run a long MSETNX in slices."""
     if len(words) % 2 == 0:
         raise wrong_arity(words[0])
     draft.inseparable.append(keys := list(words[1::2]))

@@ -24,7 +24,7 @@ WINDOW_BYTES = 64 * 1024
 WORD_OVERHEAD_BYTES = 48
 """Memory of a word in addition to its bytes."""
 OPTION_WORDS_MAX = 4
-"""This many words after a long one are taken to be short, like the options of a SET."""
+"""The number of words after a long one that are taken to be short, like the options of a SET."""
 
 LENGTH_HEADERS = [b"$%d" % length for length in range(2048)]
 _length_header = LENGTH_HEADERS.__getitem__

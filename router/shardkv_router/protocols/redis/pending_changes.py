@@ -72,7 +72,7 @@ class PendingChange:
 
 
 class PendingChanges:
-    """Those of one router. `timeout_s`: that of a command, after which none is waited for any more."""
+    """The pending changes of one router. `timeout_s`: that of a command, after which none is waited for any more."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s

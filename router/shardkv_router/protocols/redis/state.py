@@ -40,7 +40,7 @@ class RedisConnectionState:
         self.channels: dict[bytes, Audience] = {}
         self.patterns: dict[bytes, Audience] = {}
         self.changes: deque[PendingChange] = deque()
-        """Its commands that change subscriptions, and have not ended."""
+        """The connection's commands that change subscriptions, and have not ended."""
         self.rounds: dict[Name, tuple[Audience, asyncio.Task[None]]] = {}
         """The waits for feeds that precede those changes."""
         self.checked_rights: object = None
