@@ -31,8 +31,8 @@ WAYS = {
     "crowd of GETs": lambda key, value: [["GET", key]],
     "combined SETs": lambda key, value: [["SET", f"n:{os.urandom(8).hex()}", ""], ["SET", key, value]],
     "combined GETs": lambda key, value: [["GET", "n"], ["GET", key]],
-    "convoy of blocks": lambda key, value: ["MULTI", "INCR n:total", ["GETSET", key, value], "EXEC"],
-    "convoy of scripts": lambda key, value: [["EVAL", SCRIPT, 1, "n:total", key, value]],
+    "commit group of blocks": lambda key, value: ["MULTI", "INCR n:total", ["GETSET", key, value], "EXEC"],
+    "commit group of scripts": lambda key, value: [["EVAL", SCRIPT, 1, "n:total", key, value]],
 }
 
 
@@ -100,7 +100,10 @@ def expected_failures(cause, *, reads):
 @pytest.mark.parametrize("way", WAYS)
 def test_no_redis_client_gets_the_error_of_another(world, way):
     for cause, bad_row in world.bad_rows.items():
-        if (cause, way) == ("long value", "convoy of blocks"):  # the parser closes that connection before its EXEC
+        if (cause, way) == (
+            "long value",
+            "commit group of blocks",
+        ):  # the parser closes that connection before its EXEC
             continue
         replies = last_replies(world, [WAYS[way](*row) for row in rows_around(bad_row)])
         failed = [place for place, reply in enumerate(replies) if isinstance(reply, str) and reply.startswith("-")]

@@ -180,8 +180,8 @@ def counted_blocks(s):
     return [[(b"MULTI",), (b"INCR", b"total"), (b"SET", key, b"1"), (b"EXEC",)] for key in keys]
 
 
-def convoys_of_nodes(s):
-    """The first caller, and a convoy for each node: a read and a commit, and after a conflict both with a claim."""
+def groups_of_nodes(s):
+    """The first caller, and a group for each node: a read and a commit, and after a conflict both with a claim."""
     return {"routed": 2 + 6 * s.nodes, "requests": inf, "syncs": 4 * (1 + 2 * s.nodes) * s.setup.replicas}
 
 
@@ -275,7 +275,7 @@ WRITES = {
         lambda s: s.redis([(b"MULTI",), *marked_sets(s.some(1) * 25), (b"EXEC",)]),
         lambda s: routed(1, 0) + commit(s, 2),
     ),
-    "MULTIs with one counter": (lambda s: s.redis(*counted_blocks(s)), convoys_of_nodes),
+    "MULTIs with one counter": (lambda s: s.redis(*counted_blocks(s)), groups_of_nodes),
     "APPENDs to one key": (  # claim, read, commit and release for the first, and again for all others
         lambda s: s.redis(*spread([(b"APPEND", b"hot", b"+")] * CONNECTIONS)),
         lambda s: routed(8, 8) + synced(s, 2),

@@ -45,8 +45,8 @@ NOTICED_BY = {
     "combined pipelines": ("pipelines of SETs", CACHE, "records"),
     "group commit": ("increments of tasks", CACHE, "syncs"),
     "crowds": ("GETs of connections", CACHE, "routed"),
-    "mixed convoys": ("MULTIs with one counter", CACHE, "routed"),
-    "convoys": ("APPENDs to one key", CACHE, "syncs"),
+    "mixed commit groups": ("MULTIs with one counter", CACHE, "routed"),
+    "commit groups": ("APPENDs to one key", CACHE, "syncs"),
 }
 """By accelerator: the call, the place of its rows, and the column."""
 NOTICED_IN = {"direct pages of one shard": Setup("range", 2), "places of scans": Setup(shards=128)}

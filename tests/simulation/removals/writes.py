@@ -9,13 +9,13 @@ from shardkv_node.replication.core.primary import Primary
 from shardkv_node.replication.log import recovery
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.writes.committer import Committer
-from shardkv_router.protocols.redis import convoys
+from shardkv_router.protocols.redis import group_commit
 
 WRITE_REMOVALS = {
-    "convoys/hurried": (
+    "redis-group-commit/hurried": (
         "one_redis_client_of_a_counter_needs_a_lost_shard",
         "got an error",
-        (convoys._serve, "name.is_mixed and", "False and"),
+        (group_commit._serve, "name.is_mixed and", "False and"),
     ),
     "applied-once": (
         "replies_are_lost",

@@ -2,7 +2,7 @@
 
 from shardkv.client.blocking import fast_path
 from shardkv.transport.serving import frame_connection
-from shardkv_router.protocols.redis import convoys, crowds
+from shardkv_router.protocols.redis import crowds, group_commit
 
 
 def _take_no_fast_path():
@@ -13,6 +13,6 @@ TURN_OFF = {
     "no_gets_at_once": frame_connection.READ_STARTS.clear,
     "no_fast_path": _take_no_fast_path,
     "no_redis_crowds": lambda: setattr(crowds, "CALLS_MAX", 0),
-    "no_convoys": lambda: setattr(convoys, "KEYS_MAX", 0),
+    "no_redis_group_commit": lambda: setattr(group_commit, "KEYS_MAX", 0),
 }
 """By feature."""

@@ -6,7 +6,7 @@
     strings, counters, expiry      the commands on keys, as plain functions on a `Draft`
     execution, drafting            run a command, or those of a MULTI, on a draft
     transaction, fetched, sending  read the keys of a draft, and write them back atomically
-    convoys                        let the writers of one key share a transaction
+    group_commit                   let the writers of one key share a transaction
     per_shard                      the same within each shard, where transactions are off
     runs, shortcuts                serve the most common commands with a single frame instead
     crowds                         serve the lone GETs and SETs of many connections with one frame

@@ -1,4 +1,4 @@
-"""Convoys: writers of a key that is in use on this router wait, and all that have waited run as one transaction.
+"""Group commit: writers of a key that is in use on this router wait, and then run as one transaction, their *group*.
 
 So they share a read and a commit instead of conflicting. They run one after another on one draft, in the order of their
 arrival. A `DetachedSession` sends the frames, so no member depends on the connection of another.
@@ -6,12 +6,12 @@ arrival. A `DetachedSession` sends the frames, so no member depends on the conne
 A shared commit has only the last value of each key, so the nodes refuse it if a watch records one of them (W32 in
 WATCH.md). The members then take turns, with a commit each.
 
-A *mixed* convoy has members with different shards on the same nodes. It commits in the shard of their common key, and
+A *mixed* group has members with different shards on the same nodes. It commits in the shard of their common key, and
 waits only briefly for any other. If that fails, the writers of this key are divided by their shards for a while.
 
-Invariants: the members of a convoy have the same rights, and name keys on the same nodes. If it fails without a write,
+Invariants: the members of a group have the same rights, and name keys on the same nodes. If it fails without a write,
 and any of them may be the cause, each runs alone. A member holds nothing while it waits. If their nodes do not answer,
-its time in the queue counts toward its timeout. An outage that delays a convoy delays its waiting members too, so the
+its time in the queue counts toward its timeout. An outage that delays a group delays its waiting members too, so the
 shared commit is dropped if one of its clients has left.
 """
 
@@ -56,9 +56,9 @@ MEMBERS_MAX = 64
 KEYS_MAX = 64
 """Work on more keys runs alone: it gains little, and together they might pass the limit of a transaction."""
 MIXED_PATIENCE_S = 1.0
-"""How long a mixed convoy waits for a read or a reservation."""
+"""How long a mixed group waits for a read or a reservation."""
 UNMIXED_S = 30.0
-"""How long convoys then stay divided. While a shard is down, each new try delays the other members once more."""
+"""How long groups then stay divided. While a shard is down, each new try delays the other members once more."""
 
 _ALONE = sentinel("_ALONE")
 """The outcome of a member that must run by itself."""
@@ -93,8 +93,8 @@ class _Member:
     """Whether the group before it has failed because their nodes did not answer."""
 
 
-class _ConvoyName(NamedTuple):
-    """What the members of a convoy have in common."""
+class _GroupKey(NamedTuple):
+    """What the members of a group have in common."""
 
     hottest: tuple[int, bytes]
     """A database and a key."""
@@ -105,7 +105,7 @@ class _ConvoyName(NamedTuple):
 
 
 class _NoCommonHome(Exception):
-    """A mixed convoy writes nothing in the shard of its common key."""
+    """A mixed group writes nothing in the shard of its common key."""
 
 
 def commit(work: Work) -> Steps[Any]:
@@ -167,21 +167,21 @@ def _run(works: list[Work], attempt: RedisAttempt) -> Steps[tuple[Draft, list[An
 def _join(work: Work, hottest: tuple[int, bytes]) -> _Member:
     db, member = work.db, _Member(work, joined_at=monotonic())
     name = _name_of(work, hottest)
-    if name in db.server.convoys:
-        db.server.convoys[name].append(member)
+    if name in db.server.commit_groups:
+        db.server.commit_groups[name].append(member)
     else:
-        db.server.convoys[name] = [member]
+        db.server.commit_groups[name] = [member]
         _start_next(db, name)
     return member
 
 
-def _name_of(work: Work, hottest: tuple[int, bytes]) -> _ConvoyName:
+def _name_of(work: Work, hottest: tuple[int, bytes]) -> _GroupKey:
     db = work.db
     view = db.backend.topology.keyspaces.get(db.keyspace)
     shards = [view.shard_for(key) for key in {*work.reads, *work.writes} if key] if view else []
     is_mixed = hottest not in db.server.unmixed_keys and bool(_beside(db, hottest[1], work.writes))
     places = frozenset(shard.node if is_mixed else shard.id for shard in shards)
-    return _ConvoyName(hottest, db.login.rights, places, is_mixed)
+    return _GroupKey(hottest, db.login.rights, places, is_mixed)
 
 
 def _beside(db: Database, common_key: bytes, keys: Collection[bytes]) -> set[bytes]:
@@ -198,18 +198,18 @@ def _unmix(db: Database, hottest: tuple[int, bytes]) -> None:
     asyncio.get_running_loop().call_later(UNMIXED_S, db.server.unmixed_keys.discard, hottest)
 
 
-def _start_next(db: Database, name: _ConvoyName, turns: int = 0) -> None:
+def _start_next(db: Database, name: _GroupKey, turns: int = 0) -> None:
     """`db`: that of the first waiting member. It runs no other command meanwhile, so its login stays."""
     liveness = SharedLiveness()
     DetachedSession(db.login, db.backend, CONTEXTS, liveness).start(_serve(db, name, turns, liveness))
 
 
-def _serve(db: Database, name: _ConvoyName, turns: int, liveness: SharedLiveness) -> Steps[bytes]:
-    """Commit the work of the members that wait, and pass the convoy on to those that came in the meantime.
+def _serve(db: Database, name: _GroupKey, turns: int, liveness: SharedLiveness) -> Steps[bytes]:
+    """Commit the work of the members that wait, and pass the group on to those that came in the meantime.
 
     `turns`: how many members commit one by one, because of a watch, before sharing is tried again.
     """
-    waiting: list[_Member] = db.server.convoys[name]
+    waiting: list[_Member] = db.server.commit_groups[name]
     yield from let_others_run(None)  # those of this tick join
     members = waiting[: 1 if turns else MEMBERS_MAX]
     del waiting[: len(members)]
@@ -269,7 +269,7 @@ def _serve(db: Database, name: _ConvoyName, turns: int, liveness: SharedLiveness
     if waiting:
         _start_next(waiting[0].work.db, name, turns)
     else:
-        del db.server.convoys[name]
+        del db.server.commit_groups[name]
     return b""
 
 

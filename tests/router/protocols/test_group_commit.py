@@ -135,7 +135,7 @@ def test_a_frozen_node_costs_each_caller_only_one_timeout(tmp_path):
     with cluster_world(tmp_path, "--nodes", "2", "--lua", config=config) as world, ExitStack() as stack:
         peers = [stack.enter_context(RedisPeer(world.address)) for _ in range(5)]
         later = stack.enter_context(RedisPeer(world.address))
-        calls = [BLOCK, SCRIPT, BLOCK, SCRIPT, BLOCK]  # one alone, one in a convoy, and the others behind that
+        calls = [BLOCK, SCRIPT, BLOCK, SCRIPT, BLOCK]  # one alone, one in a commit group, and the others behind that
         assert peers[0](*SCRIPT[0]) == 1
         with stopped_nodes(world):
             send_each(world, peers, calls)
