@@ -24,8 +24,8 @@ from shardkv.wire.hello import tls_required
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.json_lines import JsonSession
 from shardkv_router.protocols.login import PeerLogin
-from shardkv_router.protocols.redis.crowds import RedisConnection
 from shardkv_router.protocols.redis.parser import LINE_BYTES_MAX
+from shardkv_router.protocols.redis.request_coalescing import RedisConnection
 from shardkv_router.protocols.redis.server import RedisServer
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.redis.table import is_redis_command

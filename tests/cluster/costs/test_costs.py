@@ -44,7 +44,7 @@ NOTICED_BY = {
     "joins in the router": ("batches of tasks, routed", CACHE, "requests"),
     "combined pipelines": ("pipelines of SETs", CACHE, "records"),
     "group commit": ("increments of tasks", CACHE, "syncs"),
-    "crowds": ("GETs of connections", CACHE, "routed"),
+    "coalesced commands": ("GETs of connections", CACHE, "routed"),
     "mixed commit groups": ("MULTIs with one counter", CACHE, "routed"),
     "commit groups": ("APPENDs to one key", CACHE, "syncs"),
 }

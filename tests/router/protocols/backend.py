@@ -18,7 +18,7 @@ def redis_server():
         keys_in_use=Counter(),
         count_hits=lambda _: None,
         clients={},
-        crowds=WeakValueDictionary(),
+        coalescers=WeakValueDictionary(),
         watermarks=ReadWatermarks(),
         audiences=None,
     )

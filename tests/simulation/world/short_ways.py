@@ -2,7 +2,7 @@
 
 from shardkv.client.blocking import fast_path
 from shardkv.transport.serving import frame_connection
-from shardkv_router.protocols.redis import crowds, group_commit
+from shardkv_router.protocols.redis import group_commit, request_coalescing
 
 
 def _take_no_fast_path():
@@ -12,7 +12,7 @@ def _take_no_fast_path():
 TURN_OFF = {
     "no_gets_at_once": frame_connection.READ_STARTS.clear,
     "no_fast_path": _take_no_fast_path,
-    "no_redis_crowds": lambda: setattr(crowds, "CALLS_MAX", 0),
+    "no_redis_coalescing": lambda: setattr(request_coalescing, "CALLS_MAX", 0),
     "no_redis_group_commit": lambda: setattr(group_commit, "KEYS_MAX", 0),
 }
 """By feature."""

@@ -9,7 +9,7 @@
     group_commit                   let the writers of one key share a transaction
     per_shard                      the same within each shard, where transactions are off
     runs, shortcuts                serve the most common commands with a single frame instead
-    crowds                         serve the lone GETs and SETs of many connections with one frame
+    request_coalescing             serve the lone GETs and SETs of many connections with one frame
     scans, patterns, database      the commands on a whole database
     state                          what a connection has selected and subscribed to
     client, multi, info, limits    the commands about the connection and the server

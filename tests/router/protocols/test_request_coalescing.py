@@ -54,15 +54,15 @@ async def held_frames(commands):
 
 async def test_gets_share_one_frame_and_sets_with_any_expiry_another():
     commands = ["GET a", "get b", "SET c 1", "SET d 2 EX 3", "set e 3 px 40", "SETEX f 5 4"]
-    async with held_frames(commands) as (peers, [(crowd, read), (_, write)]):
+    async with held_frames(commands) as (peers, [(coalescer, read), (_, write)]):
         assert sorted(read.keys) == [b"a", b"b"]
         rows = sorted(zip(write.keys, write.values, write.ttl_ms, strict=True))
         assert rows == [(b"c", b"1", 0), (b"d", b"2", 3000), (b"e", b"3", 40), (b"f", b"4", 5000)]
         assert write.apart and len(set(write.sessions)) == 4
-        crowd.answer(Values(read.id, 0, [b"A" if key == b"a" else None for key in read.keys]))
-        crowd.answer(Written(write.id, 0))
+        coalescer.answer(Values(read.id, 0, [b"A" if key == b"a" else None for key in read.keys]))
+        coalescer.answer(Written(write.id, 0))
         assert [await reader.read(99) for reader, _ in peers] == [b"$1\r\nA\r\n", b"$-1\r\n", *[b"+OK\r\n"] * 4]
-        assert sum(crowd._server.meter._operations["put"].counts) == 4
+        assert sum(coalescer._server.meter._operations["put"].counts) == 4
 
 
 @pytest.mark.parametrize(
@@ -71,18 +71,18 @@ async def test_gets_share_one_frame_and_sets_with_any_expiry_another():
 )
 async def test_a_refused_command_runs_again_alone_before_those_behind_it(error, reply):
     async with held_frames(["SET a 1", "SET b 2"]) as (peers, frames):
-        crowd, write = frames.pop()
+        coalescer, write = frames.pop()
         (reader, writer), (other, _) = peers
         writer.write(pack("ECHO next"))
-        await async_until(lambda: any(each._session.buffer for each in crowd._server.connections))
+        await async_until(lambda: any(each._session.buffer for each in coalescer._server.connections))
         place = write.keys.index(b"a")
-        crowd.answer_some(Written(write.id, 0, places=[1 - place]))
+        coalescer.answer_some(Written(write.id, 0, places=[1 - place]))
         assert await other.readline() == b"+OK\r\n"
-        crowd.answer(Written(write.id, 0, places=[], problems=[problem([place], error("No."))]))
+        coalescer.answer(Written(write.id, 0, places=[], problems=[problem([place], error("No."))]))
         if reply is None:
             await async_until(lambda: frames)
             connection, again = frames.pop()
-            assert connection is not crowd and again.keys == [b"a"]
+            assert connection is not coalescer and again.keys == [b"a"]
             connection.answer(Written(again.id, 0))
         assert (await reader.readline()).startswith(reply or b"+OK")
         assert await reader.readline() == b"$4\r\n"

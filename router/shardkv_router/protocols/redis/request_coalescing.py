@@ -1,10 +1,10 @@
-"""Crowds: the lone GETs and plain SETs of many connections, as one frame for each node and tick.
+"""Request coalescing: the lone GETs and plain SETs of many connections, as one frame for each node and tick.
 
-A site has many processes that each send one command at a time. A `Crowd` stands for all connections with the same
+A site has many processes that each send one command at a time. A `Coalescer` stands for all connections with the same
 rights and database, and passes their commands to the service as rows `apart`. So rights, limits, sizes and metrics are
 handled where they always are, but once for each frame.
 
-Invariants: a connection runs nothing else while its command is in a crowd. A command that was refused, perhaps because
+Invariants: a connection runs nothing else while its command is coalesced. A command that was refused, perhaps because
 of another one, goes back to its connection, and runs as if it had just arrived.
 """
 
@@ -35,15 +35,15 @@ from shardkv_router.protocols.steps import done
 from shardkv_router.protocols.text_connection import SMALL_REPLY_BYTES, TextConnection
 
 CALLS_MAX = 200
-"""The most calls of one kind and tick. With commands under 2 KiB, their frame is no larger than a router joins anyway."""
+"""The most calls of one kind and tick. With commands under 2 KiB, a router joins frames of that size anyway."""
 
 _Call = tuple[Any, ...]
 """A connection, its command as received, and the key. A SET also has the value and TTL."""
-_IN_CROWD = done(b"")
+_COALESCED = done(b"")
 """Stands for the command of a connection. It is never run."""
 
 
-class Crowd(ServerConnection, LivenessSource):
+class Coalescer(ServerConnection, LivenessSource):
     """The connection that the service sees in place of its members. The server does not list it."""
 
     peer_retries = False
@@ -161,84 +161,84 @@ class Crowd(ServerConnection, LivenessSource):
 
 
 class RedisConnection(TextConnection):
-    """A Redis connection, whose lone commands join a crowd while it is idle."""
+    """A Redis connection, whose lone commands are coalesced while it is idle."""
 
     _session: RedisSession
 
     def __init__(self, server: ServerView, redis: RedisServer, session: RedisSession) -> None:
         super().__init__(server, redis.backend, session)
         self._redis = redis
-        self._crowd: Crowd | None = None
-        """Set only while it has nothing left to run or send, apart from a command in that crowd."""
-        self._last_in_crowd = b""
+        self._coalescer: Coalescer | None = None
+        """Set only while it has nothing left to run or send, apart from a command in that coalescer."""
+        self._last_coalesced = b""
 
     @property
     def transaction_limits(self) -> Limits:
         return for_redis_transactions(self.limits)
 
     def data_received(self, data: bytes) -> None:
-        crowd, server = self._crowd or self._find_crowd(), self._server
+        coalescer, server = self._coalescer or self._find_coalescer(), self._server
         if (
-            crowd is not None
+            coalescer is not None
             and self._command is None
-            and self.handshake.rights is crowd.rights
+            and self.handshake.rights is coalescer.rights
             and self.writable
             and not server.busy
             and (words := lone_command(data))
         ):
             call: _Call = ()
             if len(words) == 2 and words[0] in GET:
-                calls, call = crowd.gets, (self, data, words[1])
+                calls, call = coalescer.gets, (self, data, words[1])
             elif len(words) == 3 and words[0] in SET:
-                calls, call = crowd.sets, (self, data, words[1], words[2], 0)
+                calls, call = coalescer.sets, (self, data, words[1], words[2], 0)
             elif expiring := expiring_set(words):
-                calls, call = crowd.sets, (self, data, words[1], *expiring)
+                calls, call = coalescer.sets, (self, data, words[1], *expiring)
             if call and len(calls) < CALLS_MAX:
-                self._command, self._received_at = _IN_CROWD, server.loop.time()
+                self._command, self._received_at = _COALESCED, server.loop.time()
                 calls.append(call)
-                self._last_in_crowd, usage = data, self.handshake.usage
+                self._last_coalesced, usage = data, self.handshake.usage
                 usage.calls += 1
                 usage.rows += 1
                 usage.request_bytes += len(data)
-                if crowd.is_queued:
+                if coalescer.is_queued:
                     server.tick.events += 1
                 else:
-                    crowd.is_queued = True
-                    server.add_ready(crowd)
+                    coalescer.is_queued = True
+                    server.add_ready(coalescer)
                 return
-        self._crowd = None
+        self._coalescer = None
         super().data_received(data)
 
-    def _find_crowd(self) -> Crowd | None:
+    def _find_coalescer(self) -> Coalescer | None:
         rights = self.handshake.rights
         if self._command is not None or self.is_queued or self._outbox or rights is None:
             return None
         if (selected := self._session.selected_if_idle()) is not None:
-            self._crowd = self._redis.crowds.get((rights, *selected))
-            if self._crowd is None:
-                self._crowd = self._redis.crowds[rights, *selected] = Crowd(
+            self._coalescer = self._redis.coalescers.get((rights, *selected))
+            if self._coalescer is None:
+                self._coalescer = self._redis.coalescers[rights, *selected] = Coalescer(
                     self._server, self._redis, rights, *selected
                 )
-        return self._crowd
+        return self._coalescer
 
     def leave_with(self, reply: bytes) -> None:
-        """Send the reply to its command in a crowd."""
+        """Send the reply to its coalesced command."""
         self._command, transport = None, self._transport
         if self._session.liveness.met_outage:
             self._session.liveness.end_command()
         if transport is None or transport.is_closing():
             return
-        if self._crowd is None or self._at_end or self._is_leaving or len(reply) > SMALL_REPLY_BYTES:
+        if self._coalescer is None or self._at_end or self._is_leaving or len(reply) > SMALL_REPLY_BYTES:
             self._send(reply)
-            self._crowd = None
+            self._coalescer = None
             self.resume()
         else:
             self._sent_bytes += len(reply)
             transport.write(reply)
 
     def leave_after(self, error: ShardKVError, command: bytes) -> None:
-        """Handle the failure of its command in a crowd."""
-        self._crowd = None
+        """Handle the failure of its coalesced command."""
+        self._coalescer = None
         self._session.has_quit |= self._session.liveness.is_abandoned
         must_wait = is_behind(error) and not self.may_have_left
         if not must_wait and not isinstance(
@@ -252,9 +252,9 @@ class RedisConnection(TextConnection):
             self.resume()
 
     def _oldest_call(self) -> OpenCall | None:
-        if self._command is not _IN_CROWD:
+        if self._command is not _COALESCED:
             return super()._oldest_call()
-        words = lone_command(self._last_in_crowd) or []
+        words = lone_command(self._last_coalesced) or []
         keys = self.keys_of(Read(0, 0, self._session.database, None, [words[1]]))
         return OpenCall("get" if words[0] in GET else "put", self.idle_s, *keys)
 
@@ -263,8 +263,8 @@ class RedisConnection(TextConnection):
 
     @property
     def _may_stay_idle(self) -> bool:
-        return self._command is _IN_CROWD or super()._may_stay_idle
+        return self._command is _COALESCED or super()._may_stay_idle
 
     def load(self) -> ConnectionLoad:
         load = super().load()
-        return load._replace(requests=1) if self._command is _IN_CROWD else load
+        return load._replace(requests=1) if self._command is _COALESCED else load
