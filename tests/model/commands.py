@@ -61,7 +61,7 @@ class Saved:
     span: Span
 
 
-class CommandRun:
+class PipelineBatch:
     def __init__(self, world, db, directory, random, *, is_cache):
         self.world, self.db, self.directory, self.random, self.is_cache = world, db, directory, random, is_cache
         self.layers = random_layers(random)

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import Admin
 from tests.cases import seeds
-from tests.model.commands import KEYSPACE, STEPS, CommandRun
+from tests.model.commands import KEYSPACE, STEPS, PipelineBatch
 from tests.worlds.cluster import cluster_world
 
 KEYSPACES = ({"shards": 3}, {"partition": "range"}, {"shards": 2, "max_bytes": 1 << 30, "cache": True})
@@ -22,7 +22,7 @@ def test_commands_in_random_order_keep_every_layer_equal_to_its_model(seed, tmp_
         with Admin(world.address, timeout=60) as admin:
             admin.create_keyspace(KEYSPACE, **options)
         with world.client(keyspace=KEYSPACE, timeout=60) as db:
-            run = CommandRun(world, db, tmp_path, random, is_cache="cache" in options)
+            run = PipelineBatch(world, db, tmp_path, random, is_cache="cache" in options)
             steps = STEPS + random.choices(STEPS, k=30)
             run.run(random.sample(steps, len(steps)))
     print(run.outcomes)

@@ -2,7 +2,7 @@
 
 from contextlib import ExitStack
 
-from shardkv_router.protocols.redis.runs import run_of
+from shardkv_router.protocols.redis.pipeline_batches import batch_of
 from tests.router.protocols.peers import RedisPeer, pack
 
 
@@ -23,4 +23,4 @@ def test_each_connection_gets_its_own_replies(world, redis):
 
 def test_a_run_may_repeat_a_key():
     commands = [[b"SET", b"mark", b"1"], [b"SET", b"row", b""], [b"SET", b"mark", b"2"]]
-    assert run_of(commands[0], commands).count == 3
+    assert batch_of(commands[0], commands).count == 3

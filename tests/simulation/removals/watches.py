@@ -26,7 +26,7 @@ from shardkv_node.watch.retention_holds import RetentionHolds
 from shardkv_node.watch.thinning import ThinningPasses
 from shardkv_node.watch.waiting import Waiting
 from shardkv_router import watching
-from shardkv_router.protocols.redis import runs
+from shardkv_router.protocols.redis import pipeline_batches
 
 GAP, DUPLICATE, BEHIND = "got a gap", "got a duplicate", "has not seen the last write"
 EXPIRED, NOT_EXPIRED = "expired without a reason", "has not expired"
@@ -146,7 +146,11 @@ WATCH_REMOVALS = {
     "W15": ("history_outgrows_its_limit", EXPIRED, _returns(HistoryMaintainer._release_waiters, None)),
     "W16": ("watch_takes_no_connection_of_its_client", "has taken", (Watch._connect, "uncounted(", "acquire(")),
     "W32": ("redis_clients_count_a_watched_key", "has missed", _returns(Shards.require_unwatched, None)),
-    "W33": ("redis_pipelines_repeat_a_watched_key", "has missed", (runs._run_of_sets, "= WANT_EACH_VALUE", "= 0")),
+    "W33": (
+        "redis_pipelines_repeat_a_watched_key",
+        "has missed",
+        (pipeline_batches._run_of_sets, "= WANT_EACH_VALUE", "= 0"),
+    ),
     "W17/listings": (LOCKED, "was listed", (WatchCall._read, "maintainer.reader.unlisted(request, part)", "None")),
     "W17/reviews": (LOCKED, "has expired", (_Update._review, "is_locked(history.tablet.number, key)", "False")),
     "W18/wait": (

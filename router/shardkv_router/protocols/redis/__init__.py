@@ -8,7 +8,7 @@
     transaction, fetched, sending  read the keys of a draft, and write them back atomically
     group_commit                   let the writers of one key share a transaction
     per_shard                      the same within each shard, where transactions are off
-    runs, shortcuts                serve the most common commands with a single frame instead
+    pipeline_batches, shortcuts    serve the most common commands with a single frame instead
     request_coalescing             serve the lone GETs and SETs of many connections with one frame
     scans, patterns, database      the commands on a whole database
     state                          what a connection has selected and subscribed to

@@ -27,8 +27,8 @@ from shardkv.wire.hello import Identity
 from shardkv_router.client_liveness import ClientLiveness, LivenessSource
 from shardkv_router.protocols.redis.database import CONTEXTS
 from shardkv_router.protocols.redis.parser import lone_command
+from shardkv_router.protocols.redis.pipeline_batches import GET, SET, expiring_set
 from shardkv_router.protocols.redis.replies import encode_values
-from shardkv_router.protocols.redis.runs import GET, SET, expiring_set
 from shardkv_router.protocols.redis.server import RedisServer
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.steps import done

@@ -1,6 +1,6 @@
-"""Runs: consecutive GETs, or consecutive SETs without conditions, as one frame. Pure.
+"""Pipeline batches: consecutive GETs, or consecutive SETs without conditions, as one frame. Pure.
 
-A run of SETs also takes a GET of a key that it has just set, which returns that value once the write is acknowledged.
+A batch of SETs also takes a GET of a key that it has just set, which returns that value once the write is acknowledged.
 A watch gets every value of a key that it sets several times (W33 in WATCH.md).
 """
 
@@ -17,14 +17,14 @@ from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import encode_values
 
 REPEATED_BYTES_MAX = 4096
-"""Maximum size of a value that a run of SETs returns to a GET. It bounds the replies of the run."""
+"""Maximum size of a value that a batch of SETs returns to a GET. It bounds the replies of the batch."""
 
 GET, SET = (b"GET", b"get"), (b"SET", b"set")
 _OPTION_UNITS_MS = {b"EX": 1000, b"PX": 1}
 _COMMAND_UNITS_MS = {b"SETEX": 1000, b"PSETEX": 1}
 
 
-class CommandRun(msgspec.Struct):
+class PipelineBatch(msgspec.Struct):
     """Some commands and their frame."""
 
     frame: Rows
@@ -52,8 +52,8 @@ class CommandRun(msgspec.Struct):
         return b"".join(replies)
 
 
-def run_of(first: Words, commands: Iterable[Words]) -> CommandRun | None:
-    """Return the run at the start of these commands, the first of which is `first`; None: there is none."""
+def batch_of(first: Words, commands: Iterable[Words]) -> PipelineBatch | None:
+    """Return the batch at the start of these commands, the first of which is `first`; None: there is none."""
     if first[0] not in GET:
         return _run_of_sets(commands)
     keys = []
@@ -61,10 +61,10 @@ def run_of(first: Words, commands: Iterable[Words]) -> CommandRun | None:
         if len(words) != 2 or words[0] not in GET:
             break
         keys.append(words[1])
-    return CommandRun(Read(0, 0, 0, None, keys, apart=len(keys) > 1), len(keys)) if keys else None
+    return PipelineBatch(Read(0, 0, 0, None, keys, apart=len(keys) > 1), len(keys)) if keys else None
 
 
-def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
+def _run_of_sets(commands: Iterable[Words]) -> PipelineBatch | None:
     keys: list[bytes] = []
     values: list[bytes] = []
     ttls: dict[int, int] = {}
@@ -88,7 +88,7 @@ def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
         write.want = WANT_EACH_VALUE
     if ttls:
         write.ttl_ms = [ttls.get(row, 0) for row in range(len(keys))]
-    return CommandRun(write, len(keys) + len(gets), gets)
+    return PipelineBatch(write, len(keys) + len(gets), gets)
 
 
 def expiring_set(words: Words) -> tuple[bytes, int] | None:
