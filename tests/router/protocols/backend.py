@@ -20,5 +20,5 @@ def redis_server():
         clients={},
         coalescers=WeakValueDictionary(),
         watermarks=ReadWatermarks(),
-        audiences=None,
+        subscriptions=None,
     )

@@ -8,8 +8,8 @@ import pytest
 from shardkv.errors import AuthError, RemoteProtocolError, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv_router.protocols.redis import pending_changes
-from shardkv_router.protocols.redis.audiences import Audiences
 from shardkv_router.protocols.redis.session import RedisSession
+from shardkv_router.protocols.redis.subscriptions import Subscriptions
 from tests.router.protocols.backend import redis_server
 from tests.router.protocols.peers import pack
 
@@ -19,8 +19,8 @@ class SlowRouter:
         self.feeds, self.started = [], asyncio.Event()
         self.server = redis_server()
         self.server.pending_changes = pending_changes.PendingChanges(timeout_s=60)
-        self.server.audiences = Audiences(DEFAULT_LIMITS)
-        self.server.audiences.start_feed = self._start_feed
+        self.server.subscriptions = Subscriptions(DEFAULT_LIMITS)
+        self.server.subscriptions.start_feed = self._start_feed
         self.login = SimpleNamespace(
             guard=SimpleNamespace(checks_all=False), is_needed=False, check_read=lambda *_: None
         )
@@ -61,7 +61,7 @@ async def test_a_pipeline_of_subscribes_takes_as_many_steps_as_one_command():
         router.started.set()
         router.receive(b"".join(map(pack, commands)))
         steps.append(await router.run_commands())
-        assert len(router.server.audiences.summary()[0]) == len(router.feeds) == 300
+        assert len(router.server.subscriptions.summary()[0]) == len(router.feeds) == 300
     assert steps == [3, 3]
 
 
@@ -103,4 +103,4 @@ async def test_a_protocol_error_that_was_seen_ahead_is_reported_in_its_turn():
     router.receive(pack("SUBSCRIBE room") + b"*2\r\n$4\r\nPING\r\n$x\r\n")
     with pytest.raises(RemoteProtocolError, match="invalid bulk length"):
         await router.run_commands()
-    assert router.server.audiences.summary()[0] == {b"room": 1}
+    assert router.server.subscriptions.summary()[0] == {b"room": 1}

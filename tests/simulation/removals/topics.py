@@ -3,7 +3,7 @@
 from shardkv.client.core.watch_set import WatchSet
 from shardkv.topics.selection import TopicSelection
 from shardkv_router.protocols.redis import subscriber
-from shardkv_router.protocols.redis.audiences import Audience
+from shardkv_router.protocols.redis.subscriptions import SubscriberSet
 
 GAP = "subscribers_learn_of_a_gap"
 
@@ -14,7 +14,7 @@ TOPIC_REMOVALS = {
         "no more messages",
         (WatchSet._collect, "member.plan = member.new_plan()", "plan.has_started = False"),
     ),
-    "topic/disconnect": (GAP, "no more messages", (Audience._on_end, "in list(self.members)", "in []")),
+    "topic/disconnect": (GAP, "no more messages", (SubscriberSet._on_end, "in list(self.members)", "in []")),
     "topic/join": (
         "subscriber_joins_a_feed_that_lags",
         "older than",

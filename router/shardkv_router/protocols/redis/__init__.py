@@ -14,7 +14,7 @@
     state                          what a connection has selected and subscribed to
     client, multi, info, limits    the commands about the connection and the server
     publishing, subscriber         PUBLISH and PUBSUB; the subscriptions of a connection
-    audiences                      the subscribers of each channel and pattern, who share a watch
+    subscriptions                  the subscribers of each channel and pattern, who share a watch
     pending_changes                keeps a PUBLISH behind the changes of subscriptions that arrived before it
     server, routers                what connections share, in this router and across routers
     scripts                        Lua

@@ -15,9 +15,9 @@ from itertools import count
 from typing import Protocol
 
 from shardkv.errors import InvalidArgument
-from shardkv_router.protocols.redis.audiences import Interest
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import RedisError
+from shardkv_router.protocols.redis.subscriptions import SubscriptionKey
 
 CHANGING = (b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE")
 STUCK_WAIT_S = 1.0
@@ -60,14 +60,14 @@ class PendingChange:
         """Requires: it names no channels. So it has patterns, or it ends all subscriptions of one kind."""
         if len(self.words) == 1:
             return self.connection.gets(channel)
-        return any(interest.matches(channel) for interest in self._patterns)
+        return any(subscription.matches(channel) for subscription in self._patterns)
 
     @cached_property
-    def _patterns(self) -> list[Interest]:
+    def _patterns(self) -> list[SubscriptionKey]:
         patterns = []
         for text in self.words[1:]:
             with suppress(InvalidArgument, RedisError):  # the command reports that
-                patterns.append(Interest(text, is_pattern=True))
+                patterns.append(SubscriptionKey(text, is_pattern=True))
         return patterns
 
 

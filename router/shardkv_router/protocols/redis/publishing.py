@@ -10,13 +10,13 @@ from shardkv.errors import AuthError, ShardKVError
 from shardkv.topics.format import TTL_MS, VALUE_BYTES, check_length, encode_value, key_of, span_of_name
 from shardkv.wire.checks import PUT, check_values
 from shardkv.wire.frames import Write
-from shardkv_router.protocols.redis.audiences import KEYSPACE, Interest
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.drafting import Commands
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import RedisError
 from shardkv_router.protocols.redis.state import RedisConnectionState
+from shardkv_router.protocols.redis.subscriptions import KEYSPACE, SubscriptionKey
 from shardkv_router.protocols.steps import Steps, checked, together, wait_for
 
 GROUP_MAX = 256
@@ -58,7 +58,7 @@ def _publish_to(client: RedisConnectionState, channel: bytes, messages: list[byt
     """Return the number of subscriptions on this router that get the messages, or the error."""
     try:
         write = _write_of(client, channel, messages)
-        receivers = sum(len(audience.members) for audience in client.server.audiences.of_channel(channel))
+        receivers = sum(len(subscribers.members) for subscribers in client.server.subscriptions.of_channel(channel))
         checked((yield from client.db.other(0).send(write)))
     except ShardKVError as error:
         return error
@@ -101,7 +101,9 @@ def list_channels(client: RedisConnectionState, words: Words) -> Steps[list[byte
         raise RedisError("unknown subcommand or wrong number of arguments for 'CHANNELS'. Try PUBSUB HELP.")
     pattern = Pattern(words[2] if len(words) == 3 else b"*")
     channels, _ = yield from _all_subscriptions(client)
-    return [each for each in pattern.select(sorted(channels)) if _may_read(client, Interest(each, is_pattern=False))]
+    return [
+        each for each in pattern.select(sorted(channels)) if _may_read(client, SubscriptionKey(each, is_pattern=False))
+    ]
 
 
 def count_subscribers(client: RedisConnectionState, words: Words) -> Steps[list[bytes | int]]:
@@ -119,7 +121,7 @@ def count_patterns(client: RedisConnectionState, words: Words) -> Steps[int]:
     _, patterns = yield from _all_subscriptions(client)
     if b"" in client.login.prefixes("read", KEYSPACE):  # spare it the parsing of each pattern
         return len(patterns)
-    return sum(_may_read(client, Interest(each, is_pattern=True)) for each in patterns)
+    return sum(_may_read(client, SubscriptionKey(each, is_pattern=True)) for each in patterns)
 
 
 def _all_subscriptions(client: RedisConnectionState) -> Steps[tuple[Counter[bytes], set[bytes]]]:
@@ -131,8 +133,8 @@ def _all_subscriptions(client: RedisConnectionState) -> Steps[tuple[Counter[byte
     return channels, patterns
 
 
-def _may_read(client: RedisConnectionState, interest: Interest) -> bool:
+def _may_read(client: RedisConnectionState, subscription: SubscriptionKey) -> bool:
     with suppress(AuthError):
-        client.login.check_read(KEYSPACE, interest.span)
+        client.login.check_read(KEYSPACE, subscription.span)
         return True
     return False

@@ -11,12 +11,12 @@ from shardkv.limits import Limits
 from shardkv.topics.format import span_of_name
 from shardkv.transport.address import format_address
 from shardkv_router.protocols.login import PeerLogin
-from shardkv_router.protocols.redis.audiences import KEYSPACE, Audience
 from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.redis.multi import Multi
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.pending_changes import PendingChange
 from shardkv_router.protocols.redis.server import RedisServer
+from shardkv_router.protocols.redis.subscriptions import KEYSPACE, SubscriberSet
 from shardkv_router.protocols.text_connection import TextConnection
 
 Name = tuple[bool, bytes]
@@ -37,11 +37,11 @@ class RedisConnectionState:
         self.protocol = 2
         self.labels = {b"name": b"", b"lib-name": b"", b"lib-ver": b""}
         self.has_quit = False
-        self.channels: dict[bytes, Audience] = {}
-        self.patterns: dict[bytes, Audience] = {}
+        self.channels: dict[bytes, SubscriberSet] = {}
+        self.patterns: dict[bytes, SubscriberSet] = {}
         self.changes: deque[PendingChange] = deque()
         """The connection's commands that change subscriptions, and have not ended."""
-        self.rounds: dict[Name, tuple[Audience, asyncio.Task[None]]] = {}
+        self.rounds: dict[Name, tuple[SubscriberSet, asyncio.Task[None]]] = {}
         """The waits for feeds that precede those changes."""
         self.checked_rights: object = None
         """The rights that were last found to cover all subscriptions."""
@@ -78,7 +78,7 @@ class RedisConnectionState:
         }
         return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"
 
-    # For its audiences
+    # For its subscriber sets
 
     def push(self, by_protocol: Callable[[int], bytes]) -> None:
         if self._may_read():
@@ -91,29 +91,29 @@ class RedisConnectionState:
         rights = login.rights
         if rights is not None and rights is not self.checked_rights:
             with suppress(AuthError):
-                for audience in (*self.channels.values(), *self.patterns.values()):
-                    login.check_read(KEYSPACE, audience.interest.span)
+                for subscribers in (*self.channels.values(), *self.patterns.values()):
+                    login.check_read(KEYSPACE, subscribers.subscription.span)
                 self.checked_rights = rights
         return rights is not None and rights is self.checked_rights
 
     def disconnect(self, event: str) -> None:
-        self.leave_audiences()
+        self.unsubscribe_all()
         self.link.abort(event)
 
-    def leave_audiences(self) -> None:
+    def unsubscribe_all(self) -> None:
         self.end_changes(before=inf)
         self.drop_rounds([*self.rounds])
         for table in (self.channels, self.patterns):
             while table:
-                self.server.audiences.leave(table.popitem()[1], self)
+                self.server.subscriptions.leave(table.popitem()[1], self)
 
     def drop_rounds(self, names: Iterable[Name]) -> None:
         for name in names:
             if name in self.rounds:
-                audience, task = self.rounds.pop(name)
+                subscribers, task = self.rounds.pop(name)
                 task.cancel()
-                if self in audience.joining:
-                    self.server.audiences.leave(audience, self)
+                if self in subscribers.joining:
+                    self.server.subscriptions.leave(subscribers, self)
 
     # For the PUBLISH commands of other connections
 
@@ -130,8 +130,8 @@ class RedisConnectionState:
 
     @property
     def is_stuck(self) -> bool:
-        awaited = (audience for audience, task in self.rounds.values() if not task.done())
-        return not self.link.writable or any(audience.feed.problem for audience in awaited)
+        awaited = (subscribers for subscribers, task in self.rounds.values() if not task.done())
+        return not self.link.writable or any(subscribers.feed.problem for subscribers in awaited)
 
     def may_get(self, channel: bytes) -> bool:
         with suppress(AuthError):
@@ -140,7 +140,7 @@ class RedisConnectionState:
         return False
 
     def gets(self, channel: bytes) -> bool:
-        return channel in self.channels or any(each.interest.matches(channel) for each in self.patterns.values())
+        return channel in self.channels or any(each.subscription.matches(channel) for each in self.patterns.values())
 
 
 def names_in(words: Words) -> list[Name]:

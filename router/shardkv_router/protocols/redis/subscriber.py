@@ -16,10 +16,10 @@ from itertools import islice, pairwise
 from typing import Any
 
 from shardkv.errors import BatchTooLarge, DeadlineExceeded, ShardKVError
-from shardkv_router.protocols.redis.audiences import KEYSPACE, Audience, Interest
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import Encoded, RedisError, encode_pushes
 from shardkv_router.protocols.redis.state import Name, RedisConnectionState, names_in
+from shardkv_router.protocols.redis.subscriptions import KEYSPACE, SubscriberSet, SubscriptionKey
 from shardkv_router.protocols.steps import Steps, wait_for
 
 FEEDS_PER_STEP = 128
@@ -29,7 +29,7 @@ FEEDS_PER_STEP = 128
 def subscribe(client: RedisConnectionState, words: Words) -> Steps[Encoded]:
     """SUBSCRIBE channel [channel ...]; PSUBSCRIBE pattern [pattern ...]. After an error, it has joined none."""
     _check_count(client, words)
-    new = [name for name in dict.fromkeys(names_in(words)) if _audience_of(client, name) is None]
+    new = [name for name in dict.fromkeys(names_in(words)) if _subscribers_of(client, name) is None]
     try:
         for at in range(0, len(new), FEEDS_PER_STEP):
             some, started_before = new[at : at + FEEDS_PER_STEP], len(client.rounds)
@@ -49,26 +49,26 @@ def subscribe(client: RedisConnectionState, words: Words) -> Steps[Encoded]:
 
 def _prepare_to_join(client: RedisConnectionState, name: Name) -> None:
     """Start to wait until a feed has no message left that was published before now."""
-    interest = Interest(name[1], is_pattern=name[0])
-    client.login.check_read(KEYSPACE, interest.span)
-    if name not in client.rounds and _audience_of(client, name) is None:
-        audience, is_new = client.server.audiences.open(interest)
-        audience.joining.add(client)
-        wait = audience.feed.wait_started if is_new else audience.feed.catch_up
-        client.rounds[name] = audience, asyncio.create_task(wait())
+    subscription = SubscriptionKey(name[1], is_pattern=name[0])
+    client.login.check_read(KEYSPACE, subscription.span)
+    if name not in client.rounds and _subscribers_of(client, name) is None:
+        subscribers, is_new = client.server.subscriptions.open(subscription)
+        subscribers.joining.add(client)
+        wait = subscribers.feed.wait_started if is_new else subscribers.feed.catch_up
+        client.rounds[name] = subscribers, asyncio.create_task(wait())
 
 
 def _confirm(client: RedisConnectionState, words: Words, new: list[Name]) -> Encoded:
     joining = {name: client.rounds[name][0] for name in new}
-    for audience in joining.values():
-        if audience.feed.error is not None:
-            raise audience.feed.error
+    for subscribers in joining.values():
+        if subscribers.feed.error is not None:
+            raise subscribers.feed.error
     confirmations = []
     for name in names_in(words):
         if name in joining:
-            audience = _table_of(client, name)[name[1]] = joining.pop(name)
-            audience.members[client] = None
-            audience.joining.remove(client)
+            subscribers = _table_of(client, name)[name[1]] = joining.pop(name)
+            subscribers.members[client] = None
+            subscribers.joining.remove(client)
         confirmations.append([words[0].lower(), name[1], client.subscription_count])
     client.checked_rights = None  # they may have changed during the wait
     return _replies(client, confirmations)
@@ -94,23 +94,23 @@ def unsubscribe(client: RedisConnectionState, words: Words) -> Steps[Encoded]:
         client.drop_rounds(names)
     confirmations: list[list[Any]] = []
     for name in names:
-        if audience := _table_of(client, name).pop(name[1], None):
-            client.server.audiences.leave(audience, client)
+        if subscribers := _table_of(client, name).pop(name[1], None):
+            client.server.subscriptions.leave(subscribers, client)
         confirmations.append([kind, name[1], client.subscription_count])
     return _replies(client, confirmations or [[kind, None, client.subscription_count]])
 
 
 def _prepare_to_leave(client: RedisConnectionState, name: Name) -> None:
     """Start to wait until a feed has delivered the messages that were published before now."""
-    if name not in client.rounds and (audience := _audience_of(client, name)) and not audience.feed.problem:
-        client.rounds[name] = audience, asyncio.create_task(audience.feed.catch_up())
+    if name not in client.rounds and (subscribers := _subscribers_of(client, name)) and not subscribers.feed.problem:
+        client.rounds[name] = subscribers, asyncio.create_task(subscribers.feed.catch_up())
 
 
-def _table_of(client: RedisConnectionState, name: Name) -> dict[bytes, Audience]:
+def _table_of(client: RedisConnectionState, name: Name) -> dict[bytes, SubscriberSet]:
     return client.patterns if name[0] else client.channels
 
 
-def _audience_of(client: RedisConnectionState, name: Name) -> Audience | None:
+def _subscribers_of(client: RedisConnectionState, name: Name) -> SubscriberSet | None:
     return _table_of(client, name).get(name[1])
 
 
@@ -131,12 +131,12 @@ def _check_count(client: RedisConnectionState, words: Words) -> None:
         )
 
 
-def _wait_for_rounds(client: RedisConnectionState, names: list[Name]) -> Steps[list[Audience]]:
-    """Return the audiences whose round has not ended within the timeout of a command."""
+def _wait_for_rounds(client: RedisConnectionState, names: list[Name]) -> Steps[list[SubscriberSet]]:
+    """Return the subscriber sets whose round has not ended within the timeout of a command."""
     rounds = [client.rounds[name] for name in names if name in client.rounds]
     if tasks := [task for _, task in rounds if not task.done()]:
         yield from wait_for(partial(asyncio.wait, tasks, timeout=client.db.backend.options.command_timeout_ms / 1000))
-    return [audience for audience, task in rounds if not task.done()]
+    return [subscribers for subscribers, task in rounds if not task.done()]
 
 
 def _replies(client: RedisConnectionState, confirmations: list[list[Any]]) -> Encoded:
