@@ -2,10 +2,11 @@
 
     parser, replies                split the stream into commands; encode the results
     session, table                 execute the commands of a connection; look each one up
-    draft                          `Draft`, a copy of some keys
-    strings, counters, expiry      the commands on keys, as plain functions on a `Draft`
-    execution, drafting            run a command, or those of a MULTI, on a draft
-    transaction, fetched, sending  read the keys of a draft, and write them back atomically
+    workspace                      `Workspace`, a copy of some keys
+    strings, counters, expiry      the commands on keys, as plain functions on a `Workspace`
+    execution, workspace_execution
+                                   run a command, or those of a MULTI, on a workspace
+    transaction, fetched, sending  read the keys of a workspace, and write them back atomically
     group_commit                   let the writers of one key share a transaction
     per_shard                      the same within each shard, where transactions are off
     pipeline_batches, shortcuts    serve the most common commands with a single frame instead
@@ -23,12 +24,13 @@ Invariant: a command replies as Redis does, errors included, except for the diff
 
 To add a command on keys:
 
-  1. Write a function of a `Draft` and the command's words, like `append` in strings.py. It serves the command alone, in
-     a MULTI and in scripts, and needs no check of rights.
-       - It must be pure, because it runs several times: first on an empty draft, to find out what to fetch. So which
-         keys it reads, and whether with `get`, must depend only on its words. Only `get` is sure to return the value.
+  1. Write a function of a `Workspace` and the command's words, like `append` in strings.py. It serves the command
+     alone, in a MULTI and in scripts, and needs no check of rights.
+       - It must be pure, because it runs several times: first on an empty workspace, to find out what to fetch. So
+         which keys it reads, and whether with `get`, must depend only on its words. Only `get` is sure to return the
+         value.
        - `put` removes the TTL, unless you pass that of the old row.
-       - If what it does to one key depends on another, add both to `draft.inseparable`, as `rename` does. Otherwise
+       - If what it does to one key depends on another, add both to `workspace.inseparable`, as `rename` does. Otherwise
          their shards may be written separately.
   2. Add it to `_COMMANDS` in table.py, and remove it from `_REASONS` if it is there. Set `writes=True` if it changes
      anything: only that keeps it out of read-only scripts. With `one_key=True`, a pipeline of it runs in parallel.

@@ -4,9 +4,9 @@ import re
 lazy from fractions import Fraction  # loads `decimal`, which few routers need
 
 from shardkv.base.units import format_number, in_range
-from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import OVERFLOW, RedisError, to_integer
+from shardkv_router.protocols.redis.workspace import Workspace
 
 MANTISSA_BITS = 64
 DECIMALS = 17
@@ -27,26 +27,26 @@ def amount_of(words: Words) -> int:
     return -amount
 
 
-def incr(draft: Draft, words: Words) -> int:
+def incr(workspace: Workspace, words: Words) -> int:
     """INCR, DECR key; INCRBY, DECRBY key amount"""
-    amount, row = amount_of(words), draft.get(words[1])
+    amount, row = amount_of(words), workspace.get(words[1])
     total = amount + (0 if row.value is None else to_integer(row.value))
     if not in_range(total):
         raise RedisError(OVERFLOW)
-    draft.put(words[1], format_number(total), row.ttl_ms)
+    workspace.put(words[1], format_number(total), row.ttl_ms)
     return total
 
 
-def incrbyfloat(draft: Draft, words: Words) -> bytes:
+def incrbyfloat(workspace: Workspace, words: Words) -> bytes:
     """INCRBYFLOAT key amount"""
-    row = draft.get(words[1])
+    row = workspace.get(words[1])
     old, amount = _to_float(b"0" if row.value is None else row.value), _to_float(words[2])
     if old is None or amount is None:
         raise RedisError("increment would produce NaN or Infinity")
     scaled = round(_rounded(old + amount) * 10**DECIMALS)
     whole, decimals = divmod(abs(scaled), 10**DECIMALS)
     total = (b"%b%d.%0*d" % (b"-" if scaled < 0 else b"", whole, DECIMALS, decimals)).rstrip(b"0").rstrip(b".")
-    draft.put(words[1], total, row.ttl_ms)
+    workspace.put(words[1], total, row.ttl_ms)
     return total
 
 

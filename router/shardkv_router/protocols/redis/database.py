@@ -18,8 +18,8 @@ from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, 
 from shardkv.wire.messages import LARGE_COMMITS, Context, Op
 from shardkv_router.client_liveness import ClientLiveness
 from shardkv_router.protocols.login import PeerLogin
-from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
 from shardkv_router.protocols.redis.server import RedisServer
+from shardkv_router.protocols.redis.workspace import ABSENT, Row, too_much_read
 from shardkv_router.protocols.steps import Steps, call_frame, checked, error_in, in_slices, wait_for
 
 DATABASES = 16

@@ -3,9 +3,9 @@
 from math import inf
 
 from shardkv.base.units import TTL_MS_MAX, in_range
-from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import RedisError, shown, to_integer
+from shardkv_router.protocols.redis.workspace import Workspace
 
 EXPIRED = -1
 UNITS_MS = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
@@ -26,7 +26,7 @@ def ttl_of_expire(words: Words, now_ms: int) -> int:
     return to_ttl_ms(words[0], _OPTION_OF[words[0].upper()], words[2], now_ms, positive=False)
 
 
-def expire(draft: Draft, words: Words) -> bool:
+def expire(workspace: Workspace, words: Words) -> bool:
     """EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT key time [NX | XX | GT | LT]"""
     for word in words[3:]:
         if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
@@ -36,40 +36,40 @@ def expire(draft: Draft, words: Words) -> bool:
         raise RedisError("NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
         raise RedisError("GT and LT options at the same time are not compatible")
-    new_ms = ttl_of_expire(words, draft.now_ms)
-    row = draft.get(words[1])
+    new_ms = ttl_of_expire(words, workspace.now_ms)
+    row = workspace.get(words[1])
     old_ms = row.ttl_ms or inf
     holds = {b"NX": old_ms == inf, b"XX": old_ms != inf, b"GT": new_ms > old_ms, b"LT": new_ms < old_ms}
     if row.value is None or not all(holds[option] for option in options):
         return False
-    draft.put(words[1], row.value, new_ms)
+    workspace.put(words[1], row.value, new_ms)
     return True
 
 
-def persist(draft: Draft, words: Words) -> bool:
+def persist(workspace: Workspace, words: Words) -> bool:
     """PERSIST key"""
-    row = draft.get(words[1])
+    row = workspace.get(words[1])
     if row.value is None or not row.ttl_ms:
         return False
-    draft.put(words[1], row.value)
+    workspace.put(words[1], row.value)
     return True
 
 
-def pttl(draft: Draft, words: Words) -> int:
+def pttl(workspace: Workspace, words: Words) -> int:
     """PTTL key"""
-    row = draft.peek(words[1])
+    row = workspace.peek(words[1])
     return -2 if row.value is None else row.ttl_ms or -1
 
 
-def ttl(draft: Draft, words: Words) -> int:
+def ttl(workspace: Workspace, words: Words) -> int:
     """TTL key"""
-    ttl_ms = pttl(draft, words)
+    ttl_ms = pttl(workspace, words)
     return ttl_ms if ttl_ms < 0 else (ttl_ms + 500) // 1000
 
 
-def expiretime(draft: Draft, words: Words) -> int:
+def expiretime(workspace: Workspace, words: Words) -> int:
     """EXPIRETIME, PEXPIRETIME key"""
-    ttl_ms = pttl(draft, words)
+    ttl_ms = pttl(workspace, words)
     if ttl_ms < 0:
         return ttl_ms
-    return (draft.now_ms + ttl_ms + 500) // 1000 if words[0].upper() == b"EXPIRETIME" else draft.now_ms + ttl_ms
+    return (workspace.now_ms + ttl_ms + 500) // 1000 if words[0].upper() == b"EXPIRETIME" else workspace.now_ms + ttl_ms

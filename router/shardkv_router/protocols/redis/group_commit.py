@@ -1,7 +1,7 @@
 """Group commit: writers of a key that is in use on this router wait, and then run as one transaction, their *group*.
 
-So they share a read and a commit instead of conflicting. They run one after another on one draft, in the order of their
-arrival. A `DetachedSession` sends the frames, so no member depends on the connection of another.
+So they share a read and a commit instead of conflicting. They run one after another on one workspace, in the order of
+their arrival. A `DetachedSession` sends the frames, so no member depends on the connection of another.
 
 A shared commit has only the last value of each key, so the nodes refuse it if a watch records one of them (W32 in
 WATCH.md). The members then take turns, with a commit each.
@@ -42,11 +42,11 @@ from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
 from shardkv_router.client_liveness import SharedLiveness, was_abandoned
 from shardkv_router.protocols.detached_session import DetachedSession
 from shardkv_router.protocols.redis.database import CONTEXTS, Database
-from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.replies import RedisError
 from shardkv_router.protocols.redis.scripts.prepared import PreparedScript
 from shardkv_router.protocols.redis.sending import KeysWatched, answer_to
 from shardkv_router.protocols.redis.transaction import RedisAttempt, transact
+from shardkv_router.protocols.redis.workspace import Workspace
 from shardkv_router.protocols.steps import Steps, let_others_run, wait_for
 
 log = logging.getLogger(__name__)
@@ -71,8 +71,8 @@ class Work:
     db: Database
     reads: Collection[bytes]
     """The keys to fetch for `apply`."""
-    apply: Callable[[RedisAttempt, Draft], Steps[Any]]
-    """Runs it on a draft, which may have the changes of earlier members, and returns its result."""
+    apply: Callable[[RedisAttempt, Workspace], Steps[Any]]
+    """Runs it on a workspace, which may have the changes of earlier members, and returns its result."""
     writes: Collection[bytes]
     """The keys that it is expected to change."""
     needs_values: bool = True
@@ -149,19 +149,19 @@ def _alone(work: Work) -> Steps[Any]:
     return (yield from transact(work.db, partial(_run, [work])))[0]
 
 
-def _run(works: list[Work], attempt: RedisAttempt) -> Steps[tuple[Draft, list[Any]]]:
+def _run(works: list[Work], attempt: RedisAttempt) -> Steps[tuple[Workspace, list[Any]]]:
     keys = [key for work in works for key in work.reads]
     attempt.footprint.require_room(keys)
     yield from attempt.fetch(keys, values=any(work.needs_values for work in works))
-    draft, results = Draft(attempt.rows, works[0].db.limits, attempt.now_ms), list[Any]()
+    workspace, results = Workspace(attempt.rows, works[0].db.limits, attempt.now_ms), list[Any]()
     for _, alike in groupby(works, key=lambda work: work.script is None):
         group = list(alike)
         scripts = [work.script for work in group if work.script is not None]
-        replies = (yield from scripts[0].apply_chain(scripts, attempt, draft)) if len(scripts) > 1 else []
+        replies = (yield from scripts[0].apply_chain(scripts, attempt, workspace)) if len(scripts) > 1 else []
         results += replies
         for work in group[len(replies) :]:
-            results.append((yield from work.apply(attempt, draft)))
-    return draft, results
+            results.append((yield from work.apply(attempt, workspace)))
+    return workspace, results
 
 
 def _join(work: Work, hottest: tuple[int, bytes]) -> _Member:
@@ -215,24 +215,24 @@ def _serve(db: Database, name: _GroupKey, turns: int, liveness: SharedLiveness) 
     del waiting[: len(members)]
     liveness.members = [member.work.db.liveness for member in members]
     turns = max(0, turns - 1)
-    has_draft, rows = False, dict[bytes, Any]()
+    has_workspace, rows = False, dict[bytes, Any]()
     named = {key for member in members for key in (*member.work.reads, *member.work.writes)}
     # Also with a single member, since those that wait behind it may not need its other shards.
     is_hurried = name.is_mixed and _beside(db, name.hottest[1], named) != named
 
-    def run_all(attempt: RedisAttempt) -> Steps[tuple[Draft, list[Any]]]:
-        nonlocal has_draft, rows
-        has_draft, rows = False, attempt.rows
-        draft, results = yield from _run([member.work for member in members], attempt)
+    def run_all(attempt: RedisAttempt) -> Steps[tuple[Workspace, list[Any]]]:
+        nonlocal has_workspace, rows
+        has_workspace, rows = False, attempt.rows
+        workspace, results = yield from _run([member.work for member in members], attempt)
         attempt.shared_keys = named
         attempt.shared_want = WANT_UNWATCHED if len(members) > 1 else 0
         if is_hurried:
-            attempt.shared_keys = _beside(db, name.hottest[1], draft.changes)
+            attempt.shared_keys = _beside(db, name.hottest[1], workspace.changes)
             attempt.shared_want |= WANT_SOON
-            if draft.changes and not attempt.shared_keys:
+            if workspace.changes and not attempt.shared_keys:
                 raise _NoCommonHome
-        has_draft = True
-        return draft, results
+        has_workspace = True
+        return workspace, results
 
     try:
         outcomes = yield from transact(db, run_all, MIXED_PATIENCE_S if is_hurried else inf)
@@ -251,7 +251,7 @@ def _serve(db: Database, name: _GroupKey, turns: int, liveness: SharedLiveness) 
             waiting[:0] = members
             members = []
         has_script = bool(rows) and any(member.work.has_script for member in members)
-        shared = _shared_error(error, has_script=has_script, has_draft=has_draft)
+        shared = _shared_error(error, has_script=has_script, has_workspace=has_workspace)
         for member in members:
             member.error = shared
         is_outage = not has_script and isinstance(shared, UnavailableError | DeadlineExceeded | OutcomeUnknown)
@@ -273,13 +273,13 @@ def _serve(db: Database, name: _GroupKey, turns: int, liveness: SharedLiveness) 
     return b""
 
 
-def _shared_error(error: Exception, *, has_script: bool, has_draft: bool) -> ShardKVError | None:
+def _shared_error(error: Exception, *, has_script: bool, has_workspace: bool) -> ShardKVError | None:
     """Return the error for all members. None: nothing was written, and some may succeed alone.
 
-    `has_script`: a script may have asked for other keys. `has_draft`: the last attempt got as far as its commit.
+    `has_script`: a script may have asked for other keys. `has_workspace`: the last attempt got as far as its commit.
     """
     if not isinstance(error, ShardKVError):
-        if isinstance(error, RedisError) or not has_draft:
+        if isinstance(error, RedisError) or not has_workspace:
             return None
         log.error("convoy_failed", exc_info=error)
         return internal_error(error)
@@ -289,4 +289,4 @@ def _shared_error(error: Exception, *, has_script: bool, has_draft: bool) -> Sha
         return None if has_script else error
     # A node reports a failure of its disk during a commit as OutcomeUnknown, so a StorageError is a refusal too.
     is_refusal = isinstance(error, RequestError | AuthError | TryAgain | StorageError)
-    return None if is_refusal or not has_draft else error
+    return None if is_refusal or not has_workspace else error

@@ -7,11 +7,11 @@ from typing import Any
 from shardkv.errors import BatchTooLarge, DiskFull
 from shardkv.limits import Limits
 from shardkv_router.protocols.redis.database import WITHOUT_MULTI_HINT, Database
-from shardkv_router.protocols.redis.draft import Row
-from shardkv_router.protocols.redis.drafting import Commands
 from shardkv_router.protocols.redis.parser import WORD_OVERHEAD_BYTES, Words
 from shardkv_router.protocols.redis.replies import NO_ARRAY, OK, RedisError
-from shardkv_router.protocols.redis.transaction import OnDraft
+from shardkv_router.protocols.redis.transaction import OnWorkspace
+from shardkv_router.protocols.redis.workspace import Row
+from shardkv_router.protocols.redis.workspace_execution import Commands
 from shardkv_router.protocols.steps import Steps, in_slices
 
 
@@ -28,7 +28,7 @@ class Multi:
         self.is_spoiled = False
         """Whether a command was refused instead of queued."""
         self.held_bytes = 0
-        self._queued: list[tuple[OnDraft, Words]] = []
+        self._queued: list[tuple[OnWorkspace, Words]] = []
         self._watched: dict[bytes, int] = {}
         self._watched_databases: set[int] = set()
         self._watch_failed = False
@@ -48,7 +48,7 @@ class Multi:
         self.is_open = True
         return OK
 
-    def queue(self, run: OnDraft, words: Words) -> str:
+    def queue(self, run: OnWorkspace, words: Words) -> str:
         if not self.is_spoiled:
             self._hold(words)
             self._queued.append((run, words))

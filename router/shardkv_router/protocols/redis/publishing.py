@@ -10,13 +10,13 @@ from shardkv.errors import AuthError, ShardKVError
 from shardkv.topics.format import TTL_MS, VALUE_BYTES, check_length, encode_value, key_of, span_of_name
 from shardkv.wire.checks import PUT, check_values
 from shardkv.wire.frames import Write
-from shardkv_router.protocols.redis.draft import Draft
-from shardkv_router.protocols.redis.drafting import Commands
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import RedisError
 from shardkv_router.protocols.redis.state import RedisConnectionState
 from shardkv_router.protocols.redis.subscriptions import KEYSPACE, SubscriptionKey
+from shardkv_router.protocols.redis.workspace import Workspace
+from shardkv_router.protocols.redis.workspace_execution import Commands
 from shardkv_router.protocols.steps import Steps, checked, together, wait_for
 
 GROUP_MAX = 256
@@ -27,7 +27,7 @@ COMMAND_BYTES = 32
 RunMulti = Callable[[RedisConnectionState, Commands, Mapping[bytes, int]], Steps[list[Any] | None]]
 
 
-def queued(draft: Draft, words: Words) -> None:
+def queued(workspace: Workspace, words: Words) -> None:
     """Stand for a PUBLISH in a MULTI. `execute_and_publish` runs it."""
 
 

@@ -10,18 +10,18 @@ from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
 from shardkv_router.protocols.redis import expiry, strings
 from shardkv_router.protocols.redis.counters import amount_of
 from shardkv_router.protocols.redis.database import DATABASES, WITHOUT_MULTI_HINT, Database
-from shardkv_router.protocols.redis.draft import Draft, Row
 from shardkv_router.protocols.redis.execution import execute
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import NOT_AN_INTEGER, OVERFLOW, RedisError
-from shardkv_router.protocols.redis.transaction import OnDraft
+from shardkv_router.protocols.redis.transaction import OnWorkspace
+from shardkv_router.protocols.redis.workspace import Row, Workspace
 from shardkv_router.protocols.steps import Steps, checked, in_slices, let_others_run, partly_applied, write_error
 
 _IN_STEPS = (strings.mget, strings.exists, strings.delete)
 """Outside a MULTI, these commands take any number of keys."""
 
 
-def on_draft(db: Database, run: OnDraft, words: Words) -> Steps[Any]:
+def on_workspace(db: Database, run: OnWorkspace, words: Words) -> Steps[Any]:
     """Run a command that has no shortcut."""
     try:
         results = yield from execute(db, [(run, words)], {}, may_divide=run in _IN_STEPS)
@@ -49,7 +49,7 @@ def delete(db: Database, words: Words) -> Steps[int]:
     keys, count = list(distinct), db.limits.operations_max
     if 1 < len(keys) <= count and db.backend.options.redis_atomic:
         db.login.check_write(db.keyspace, keys)
-        return (yield from on_draft(db, strings.delete, words))  # type: ignore[no-any-return]
+        return (yield from on_workspace(db, strings.delete, words))  # type: ignore[no-any-return]
     parts, deleted = [keys[at : at + count] for at in range(0, len(keys), count)], 0
     for part in parts:
         check_keys(part, db.limits)
@@ -67,7 +67,7 @@ def delete(db: Database, words: Words) -> Steps[int]:
 def expire(db: Database, words: Words) -> Steps[Any]:
     """EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT"""
     if len(words) > 3:
-        return (yield from on_draft(db, expiry.expire, words))
+        return (yield from on_workspace(db, expiry.expire, words))
     ttl_ms = expiry.ttl_of_expire(words, time_ns() // 1_000_000)
     if ttl_ms == expiry.EXPIRED:
         return (yield from delete(db, words[:2]))
@@ -79,13 +79,13 @@ def copy(db: Database, words: Words) -> Steps[Any]:
     """COPY source target [DB number] [REPLACE]. To another database it is a read, and then a write."""
     number, replace = strings.copy_options(words)
     if number is None or number == db.number:
-        return (yield from on_draft(db, strings.copy, [*words[:3], *[b"REPLACE"] * replace]))
+        return (yield from on_workspace(db, strings.copy, [*words[:3], *[b"REPLACE"] * replace]))
     if not 0 <= number < DATABASES:
         raise RedisError("DB index is out of range")
     rows: dict[bytes, Row] = {}
     yield from db.read([words[1]], rows, values=True)
 
-    def put(draft: Draft, words: Words) -> bool:
-        return strings.put_copy(draft, words[2], rows[words[1]], replace=replace)
+    def put(workspace: Workspace, words: Words) -> bool:
+        return strings.put_copy(workspace, words[2], rows[words[1]], replace=replace)
 
-    return (yield from on_draft(db.other(number), put, words))
+    return (yield from on_workspace(db.other(number), put, words))

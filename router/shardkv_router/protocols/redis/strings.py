@@ -1,9 +1,9 @@
 """The Redis commands that read, write and delete values. Each gets as many words as `table` allows. Pure."""
 
-from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
 from shardkv_router.protocols.redis.expiry import UNITS_MS, to_ttl_ms
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, to_integer, wrong_arity
+from shardkv_router.protocols.redis.workspace import ABSENT, Row, Workspace
 
 _SET_OPTIONS = ({b"NX", b"XX", b"IFEQ"}, {b"KEEPTTL", *UNITS_MS}, {b"GET"})
 _GETEX_OPTIONS = ({b"PERSIST", *UNITS_MS},)
@@ -30,119 +30,119 @@ def _ttl_in(options: dict[bytes, bytes], command: bytes, now_ms: int) -> int:
     return next((to_ttl_ms(command, name, word, now_ms) for name, word in options.items() if name in UNITS_MS), 0)
 
 
-def set_(draft: Draft, words: Words) -> bytes | str | None:
+def set_(workspace: Workspace, words: Words) -> bytes | str | None:
     """SET key value [NX | XX | IFEQ old] [GET] [EX | PX | EXAT | PXAT time | KEEPTTL]"""
     key, options = words[1], _parse_options(words[3:], _SET_OPTIONS)
-    ttl_ms = _ttl_in(options, words[0], draft.now_ms)
+    ttl_ms = _ttl_in(options, words[0], workspace.now_ms)
     if b"GET" in options or b"IFEQ" in options:
-        old = draft.get(key)
+        old = workspace.get(key)
     else:
-        old = draft.peek(key) if options.keys() - UNITS_MS else ABSENT
+        old = workspace.peek(key) if options.keys() - UNITS_MS else ABSENT
     holds = (b"XX" if old.value is None else b"NX") not in options and options.get(b"IFEQ", old.value) == old.value
     if holds:
-        draft.put(key, words[2], old.ttl_ms if b"KEEPTTL" in options else ttl_ms)
+        workspace.put(key, words[2], old.ttl_ms if b"KEEPTTL" in options else ttl_ms)
     if b"GET" in options:
         return old.value
     return OK if holds else None
 
 
-def setex(draft: Draft, words: Words) -> str:
+def setex(workspace: Workspace, words: Words) -> str:
     """SETEX, PSETEX key time value"""
     option = b"EX" if words[0].upper() == b"SETEX" else b"PX"
-    draft.put(words[1], words[3], to_ttl_ms(words[0], option, words[2], draft.now_ms))
+    workspace.put(words[1], words[3], to_ttl_ms(words[0], option, words[2], workspace.now_ms))
     return OK
 
 
-def mset(draft: Draft, words: Words) -> str:
+def mset(workspace: Workspace, words: Words) -> str:
     """MSET key value [key value ...]"""
     if len(words) % 2 == 0:
         raise wrong_arity(words[0])
     for key, value in zip(words[1::2], words[2::2], strict=True):
-        draft.put(key, value)
+        workspace.put(key, value)
     return OK
 
 
-def msetnx(draft: Draft, words: Words) -> bool:
+def msetnx(workspace: Workspace, words: Words) -> bool:
     """SETNX key value; MSETNX key value [key value ...]"""
     if len(words) % 2 == 0:
         raise wrong_arity(words[0])
-    draft.inseparable.append(list(words[1::2]))
-    if sum(map(draft.exists, words[1::2])):
+    workspace.inseparable.append(list(words[1::2]))
+    if sum(map(workspace.exists, words[1::2])):
         return False
-    mset(draft, words)
+    mset(workspace, words)
     return True
 
 
-def get(draft: Draft, words: Words) -> bytes | None:
+def get(workspace: Workspace, words: Words) -> bytes | None:
     """GET key"""
-    return draft.get(words[1]).value
+    return workspace.get(words[1]).value
 
 
-def mget(draft: Draft, words: Words) -> list[bytes | None]:
+def mget(workspace: Workspace, words: Words) -> list[bytes | None]:
     """MGET key [key ...]"""
-    return draft.values_of(words[1:])
+    return workspace.values_of(words[1:])
 
 
-def getset(draft: Draft, words: Words) -> bytes | None:
+def getset(workspace: Workspace, words: Words) -> bytes | None:
     """GETSET key value"""
-    old = get(draft, words)
-    draft.put(words[1], words[2])
+    old = get(workspace, words)
+    workspace.put(words[1], words[2])
     return old
 
 
-def getdel(draft: Draft, words: Words) -> bytes | None:
+def getdel(workspace: Workspace, words: Words) -> bytes | None:
     """GETDEL key"""
-    old = get(draft, words)
-    draft.delete(words[1])
+    old = get(workspace, words)
+    workspace.delete(words[1])
     return old
 
 
-def getex(draft: Draft, words: Words) -> bytes | None:
+def getex(workspace: Workspace, words: Words) -> bytes | None:
     """GETEX key [EX | PX | EXAT | PXAT time | PERSIST]"""
     options = _parse_options(words[2:], _GETEX_OPTIONS)
-    row = draft.get(words[1])
+    row = workspace.get(words[1])
     if row.value is not None and options:
-        ttl_ms = _ttl_in(options, words[0], draft.now_ms)
+        ttl_ms = _ttl_in(options, words[0], workspace.now_ms)
         if ttl_ms or row.ttl_ms:
-            draft.put(words[1], row.value, ttl_ms)
+            workspace.put(words[1], row.value, ttl_ms)
     return row.value
 
 
-def append(draft: Draft, words: Words) -> int:
+def append(workspace: Workspace, words: Words) -> int:
     """APPEND key value"""
-    row = draft.get(words[1])
+    row = workspace.get(words[1])
     value = (row.value or b"") + words[2]
-    draft.put(words[1], value, row.ttl_ms)
+    workspace.put(words[1], value, row.ttl_ms)
     return len(value)
 
 
-def strlen(draft: Draft, words: Words) -> int:
+def strlen(workspace: Workspace, words: Words) -> int:
     """STRLEN key"""
-    return len(get(draft, words) or b"")
+    return len(get(workspace, words) or b"")
 
 
-def getrange(draft: Draft, words: Words) -> bytes:
+def getrange(workspace: Workspace, words: Words) -> bytes:
     """GETRANGE key first last"""
     first, last = to_integer(words[2]), to_integer(words[3])
-    value = get(draft, words) or b""
+    value = get(workspace, words) or b""
     if last < first < 0:
         return b""
     first, last = (max(0, index + len(value)) if index < 0 else index for index in (first, last))
     return value[first : last + 1]
 
 
-def setrange(draft: Draft, words: Words) -> int:
+def setrange(workspace: Workspace, words: Words) -> int:
     """SETRANGE key offset value"""
     offset, part = to_integer(words[2]), words[3]
     if offset < 0:
         raise RedisError("offset is out of range")
-    row = draft.get(words[1])
+    row = workspace.get(words[1])
     value = row.value or b""
     if part:
-        if offset + len(part) > draft.value_bytes_max:
+        if offset + len(part) > workspace.value_bytes_max:
             raise RedisError("string exceeds maximum allowed size (proto-max-bulk-len)")
         value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
-        draft.put(words[1], value, row.ttl_ms)
+        workspace.put(words[1], value, row.ttl_ms)
     return len(value)
 
 
@@ -159,66 +159,66 @@ def copy_options(words: Words) -> tuple[int | None, bool]:
     return number, replace
 
 
-def copy(draft: Draft, words: Words) -> bool:
+def copy(workspace: Workspace, words: Words) -> bool:
     """COPY source target [REPLACE]"""
     number, replace = copy_options(words)
     if number is not None:
         raise RedisError("COPY with DB is not supported inside MULTI or a script. Send it separately.")
     if words[1] == words[2]:
         raise RedisError("source and destination objects are the same")
-    draft.inseparable.append([words[1], words[2]])
-    return put_copy(draft, words[2], draft.get(words[1]), replace=replace)
+    workspace.inseparable.append([words[1], words[2]])
+    return put_copy(workspace, words[2], workspace.get(words[1]), replace=replace)
 
 
-def put_copy(draft: Draft, key: bytes, source: Row, *, replace: bool) -> bool:
+def put_copy(workspace: Workspace, key: bytes, source: Row, *, replace: bool) -> bool:
     """Store a row under `key`, and return whether that was done."""
-    is_taken = draft.exists(key) and not replace
+    is_taken = workspace.exists(key) and not replace
     if source.value is None or is_taken:
         return False
-    draft.put(key, source.value, source.ttl_ms)
+    workspace.put(key, source.value, source.ttl_ms)
     return True
 
 
-def rename(draft: Draft, words: Words) -> str | bool:
+def rename(workspace: Workspace, words: Words) -> str | bool:
     """RENAME, RENAMENX key new"""
     source, target, only_if_absent = words[1], words[2], words[0].upper() == b"RENAMENX"
-    draft.inseparable.append([source, target])
-    row, is_taken = draft.get(source), draft.exists(target)
+    workspace.inseparable.append([source, target])
+    row, is_taken = workspace.get(source), workspace.exists(target)
     if row.value is None:
         raise RedisError("no such key")
     if only_if_absent and is_taken:
         return False
     if source != target:
-        draft.put(target, row.value, row.ttl_ms)
-        draft.delete(source)
+        workspace.put(target, row.value, row.ttl_ms)
+        workspace.delete(source)
     return only_if_absent or OK
 
 
-def delete(draft: Draft, words: Words) -> int:
+def delete(workspace: Workspace, words: Words) -> int:
     """DEL, UNLINK key [key ...]"""
-    return sum(map(draft.delete, words[1:]))
+    return sum(map(workspace.delete, words[1:]))
 
 
-def delifeq(draft: Draft, words: Words) -> bool:
+def delifeq(workspace: Workspace, words: Words) -> bool:
     """DELIFEQ key value"""
-    return get(draft, words) == words[2] and draft.delete(words[1])
+    return get(workspace, words) == words[2] and workspace.delete(words[1])
 
 
-def exists(draft: Draft, words: Words) -> int:
+def exists(workspace: Workspace, words: Words) -> int:
     """EXISTS, TOUCH key [key ...]"""
-    return sum(map(draft.exists, words[1:]))
+    return sum(map(workspace.exists, words[1:]))
 
 
-def type_(draft: Draft, words: Words) -> str:
+def type_(workspace: Workspace, words: Words) -> str:
     """TYPE key"""
-    return "string" if draft.exists(words[1]) else "none"
+    return "string" if workspace.exists(words[1]) else "none"
 
 
-def memory_usage(draft: Draft, words: Words) -> int | None:
+def memory_usage(workspace: Workspace, words: Words) -> int | None:
     """MEMORY USAGE key [SAMPLES count]: the size of key and value."""
     if len(words) > 3 and (len(words) != 5 or words[3].upper() != b"SAMPLES" or to_integer(words[4]) < 0):
         raise RedisError(SYNTAX)
-    value = draft.get(words[2]).value
+    value = workspace.get(words[2]).value
     return None if value is None else len(words[2]) + len(value)
 
 

@@ -14,7 +14,7 @@ from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, Verbatim, shown, wrong_arity
 from shardkv_router.protocols.redis.scripts import commands as scripts
 from shardkv_router.protocols.redis.state import RedisConnectionState
-from shardkv_router.protocols.redis.transaction import OnDraft
+from shardkv_router.protocols.redis.transaction import OnWorkspace
 from shardkv_router.protocols.steps import Steps
 
 
@@ -23,7 +23,7 @@ class Command(NamedTuple):
 
     arity: int
     """Number of words, with the name. Negative: at least this many."""
-    on_draft: OnDraft | None = None
+    on_workspace: OnWorkspace | None = None
     """Only a command that has this can be queued in a MULTI."""
     on_database: Callable[[Database, Words], Steps[Any]] | None = None
     on_client: Callable[[RedisConnectionState, Words], Any] | None = None

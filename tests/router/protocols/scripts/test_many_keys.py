@@ -13,10 +13,10 @@ from shardkv.servers.config import RouterSection
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.wire.frames import Values
 from shardkv_router.protocols.redis.database import Database
-from shardkv_router.protocols.redis.draft import ABSENT, Draft
 from shardkv_router.protocols.redis.scripts.messages import Need, Rows, Run
 from shardkv_router.protocols.redis.scripts.workers import ScriptWorkers
 from shardkv_router.protocols.redis.transaction import RedisAttempt
+from shardkv_router.protocols.redis.workspace import ABSENT, Workspace
 from tests.router.protocols.peers import NIL, RedisPeer, pack
 from tests.worlds.lua_scripts import COUNT_COMPUTED, DELETE_LISTED, DELETE_SCANNED
 
@@ -43,11 +43,11 @@ def run_attempt(work, version_of):
 
 def test_keys_that_are_read_one_by_one_are_checked_once():
     def work(attempt):
-        draft = Draft(attempt.rows, DEFAULT_LIMITS, 0)
+        workspace = Workspace(attempt.rows, DEFAULT_LIMITS, 0)
         for key in map(b"%d".__mod__, range(500)):
             yield from attempt.fetch([key], values=True)
-            draft.get(key)
-        return draft, None
+            workspace.get(key)
+        return workspace, None
 
     assert run_attempt(work, lambda _: 1) == 500 + 499
     with pytest.raises(TransactionConflict):

@@ -13,10 +13,10 @@ from shardkv.base.system import reset_on_close
 from shardkv.errors import UnavailableError
 from shardkv.limits import MIB, Limits
 from shardkv.servers.config import RouterSection
-from shardkv_router.protocols.redis.draft import ABSENT
 from shardkv_router.protocols.redis.scripts.messages import Rows, Run, Settings
 from shardkv_router.protocols.redis.scripts.sandbox import Sandbox
 from shardkv_router.protocols.redis.scripts.workers import INTERPRETER_VARIABLES, ScriptWorkers
+from shardkv_router.protocols.redis.workspace import ABSENT
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.peers import NIL, RedisPeer, pack
 from tests.worlds.cluster import cluster_world

@@ -1,7 +1,7 @@
-"""A draft: a copy of some keys on which commands run, and the record of what they read and changed. Pure.
+"""A workspace: a copy of some keys on which commands run, and the record of what they read and changed. Pure.
 
 Requires: which keys a command reads, and whether with `get`, depends only on its words. So a first run on an empty
-draft finds out what to fetch.
+workspace finds out what to fetch.
 """
 
 from bisect import bisect_left
@@ -27,7 +27,7 @@ class Row(NamedTuple):
 ABSENT = Row(None)
 
 
-class Draft:
+class Workspace:
     """Stored rows with changes on top. Its methods raise RequestError past a limit."""
 
     def __init__(self, stored: Mapping[bytes, Row], limits: Limits, now_ms: int) -> None:
