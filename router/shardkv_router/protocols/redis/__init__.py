@@ -6,7 +6,8 @@
     strings, counters, expiry      the commands on keys, as plain functions on a `Workspace`
     execution, workspace_execution
                                    run a command, or those of a MULTI, on a workspace
-    transaction, fetched, sending  read the keys of a workspace, and write them back atomically
+    transaction, read_set, frame_sender
+                                   read the keys of a workspace, and write them back atomically
     group_commit                   let the writers of one key share a transaction
     per_shard                      the same within each shard, where transactions are off
     pipeline_batches, shortcuts    serve the most common commands with a single frame instead

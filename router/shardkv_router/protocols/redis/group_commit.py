@@ -42,9 +42,9 @@ from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
 from shardkv_router.client_liveness import SharedLiveness, was_abandoned
 from shardkv_router.protocols.detached_session import DetachedSession
 from shardkv_router.protocols.redis.database import CONTEXTS, Database
+from shardkv_router.protocols.redis.frame_sender import KeysWatched, answer_to
 from shardkv_router.protocols.redis.replies import RedisError
 from shardkv_router.protocols.redis.scripts.prepared import PreparedScript
-from shardkv_router.protocols.redis.sending import KeysWatched, answer_to
 from shardkv_router.protocols.redis.transaction import RedisAttempt, transact
 from shardkv_router.protocols.redis.workspace import Workspace
 from shardkv_router.protocols.steps import Steps, let_others_run, wait_for

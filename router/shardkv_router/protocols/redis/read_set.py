@@ -1,4 +1,4 @@
-"""`FetchedRows`: the rows and ranges that one attempt has read, in any mix of moments. `transaction` checks them.
+"""`ReadSet`: the rows and ranges that one attempt has read, in any mix of moments. `transaction` checks them.
 
 Invariant: a key keeps the version with which it was first read. A check of that version then fails if any later read
 of the key was newer.
@@ -18,7 +18,7 @@ from shardkv.transactions.reads import READ_KEYS_MAX
 from shardkv.wire.messages import ScanRequest
 from shardkv.wire.transactions import Range
 from shardkv_router.protocols.redis.database import Database
-from shardkv_router.protocols.redis.sending import sent
+from shardkv_router.protocols.redis.frame_sender import sent
 from shardkv_router.protocols.redis.workspace import ABSENT, Row, too_much_read
 from shardkv_router.protocols.steps import Steps
 
@@ -26,10 +26,10 @@ LISTED_VALUES_BYTES = 8 * MIB
 """Keys are listed with their values up to about this size. Beyond it, a script may well want only the names."""
 
 
-class FetchedRows:
+class ReadSet:
     """Reads each row once, and ranges in growing pages. `previous`: those of the attempt before."""
 
-    def __init__(self, db: Database, cluster: ClusterBackend, previous: FetchedRows | None) -> None:
+    def __init__(self, db: Database, cluster: ClusterBackend, previous: ReadSet | None) -> None:
         self._db = db
         self._cluster = cluster
         self.rows: dict[bytes, Row] = {}
