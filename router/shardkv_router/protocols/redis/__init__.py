@@ -18,7 +18,7 @@
     publishing, subscriber         PUBLISH and PUBSUB; the subscriptions of a connection
     subscriptions                  the subscribers of each channel and pattern, who share a watch
     pending_changes                keeps a PUBLISH behind the changes of subscriptions that arrived before it
-    server, routers                what connections share, in this router and across routers
+    server                         what connections share, in this router and across routers
     scripts                        Lua
 
 Invariant: a command replies as Redis does, errors included, except for the differences that the docs list.
