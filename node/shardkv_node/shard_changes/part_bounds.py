@@ -24,13 +24,13 @@ from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.shard_changes.key_groups import group_of, table_of
 
 SAMPLED_KEYS = 384
-"""Of each memtable, and of the whole shard."""
+"""Keys in the sample of each memtable, and of the whole shard."""
 TABLE_KEYS = 4096
 """The sample of all tables together. A key that several of them have counts once, if it is in all their samples."""
 READ_BYTES_MAX = 128 * KIB
 """The rows of a table up to this size are read. Of a larger one, the last keys of the blocks are enough."""
 READ_PARTITIONS_MAX = 16
-"""Of a table with more partitions, their last keys are enough."""
+"""The most partitions of a table that are read. If it has more, their last keys are enough."""
 GROUPED_PER_STEP = 16
 """Each of these keys may need a lookup, for the definition of a table."""
 CANDIDATES_MAX = 16

@@ -53,7 +53,7 @@ MIDDLE_KEY_AGE_MAX_S = 30.0
 MIDDLE_KEY_CHANGE_MAX = 1 / 16
 """The middle key and the census are renewed after that time, and whenever the size has changed by this share."""
 CENSUS_CHANGE_MAX = 1 / 4
-"""That share for the census of a shard that has enough keys for a first split. Its exact count no longer matters."""
+"""`MIDDLE_KEY_CHANGE_MAX` for the census of a shard with enough keys for a first split. Its count no longer matters."""
 LIVE_SHARE_MIN = 3 / 4
 """With fewer live bytes, the middle key comes from their samples instead of the indexes of the tables."""
 WAIT_MS_MAX = 10_000
@@ -61,7 +61,7 @@ WAIT_MS_MAX = 10_000
 MEAN_S = 15.0
 """About how far back the mean load reaches: long enough that a burst moves no shard."""
 BUSY_MEAN_S = 3.0
-"""The same for how busy the node is. The controller waits until that has lasted."""
+"""About how far back the mean of the node's busy time reaches. The controller waits until that has lasted."""
 SAMPLED_BUSY_MIN = 0.1
 """Requests are only sampled while the node is this busy, or `split_busy_share` if that is less."""
 IDLE_CORE_SHARE = 0.01

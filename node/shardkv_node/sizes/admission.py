@@ -28,7 +28,7 @@ from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.queued_write import QueuedWrite
 
 MARGIN = 1 / 20
-"""Of the maximum."""
+"""The margin, as a share of the maximum size."""
 RESERVE_BYTES_MIN = 16 * 1024
 """So that the jobs of a queue can change their state in a keyspace of any size."""
 WAIT_S = 1.0

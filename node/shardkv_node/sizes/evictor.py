@@ -23,7 +23,7 @@ from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.queued_write import QueuedWrite
 
 WRITE_KEYS_MAX = 2000
-"""Of one eviction. It takes a few milliseconds."""
+"""The most keys of one eviction. It takes a few milliseconds."""
 OLDEST_KEPT_MS = 1000
 """For how long it reports the same oldest rows, unless it evicts. Sorting its sample costs more than an exchange."""
 REST_MS = 60_000

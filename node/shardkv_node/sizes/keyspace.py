@@ -48,9 +48,9 @@ CALL_TIMEOUT_S = 10.0
 UNSURE_S = 0.5
 """How long a keyspace that refuses lets writes wait for the count of a shard. That is enough for all but large ones."""
 EVICTED_SHARE = 1 / 50
-"""Of the maximum: how far below it an eviction goes, so that many keys share its cost."""
+"""The share of the maximum by which an eviction goes below it, so that many keys share its cost."""
 TOKEN_SHARE = 1 / 10
-"""Of the maximum, divided among the shards: up to this size, the rows that may be locks of redis-py are spared."""
+"""The share of the maximum, divided among the shards, up to which rows that may be locks of redis-py are spared."""
 RETRY_S = 0.05
 DAMAGE_RETRY_S = 5.0
 
@@ -78,7 +78,7 @@ class ServedShard:
 
 
 class KeyspaceSize:
-    """It lasts from its first served shard until the last, unless the limit is removed before."""
+    """The size of one keyspace. It lasts from the first served shard until the last, or until the limit is removed."""
 
     def __init__(self, tools: Tools, document: KeyspaceDocument) -> None:
         assert document.limit is not None

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 SLOTS = 1 << 20
-"""Of 8 bytes each. Keys that share a slot share their reads."""
+"""The number of slots, of 8 bytes each. Keys that share a slot share their reads."""
 SAMPLE_MAX = 128
 OLDEST_SHARE = 1 / 2
 """Only this share of a shard may be evicted at a time. A smaller one is closer to LRU, but scans more for each key."""
