@@ -49,7 +49,7 @@ from shardkv.topology.documents import (
 from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change, rebuilds
 from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
-from shardkv.wire.messages import UNDERLAYS, MetaPut
+from shardkv.wire.messages import INGEST_BEHIND, MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
@@ -332,7 +332,7 @@ def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted:
     usable = [node for node in usable if node in trusted or node.name in accepted]
     proof, remains = _survey(trusted), _survey(usable)
     term = skip_terms(granted_term(topology), TERM_GAP)
-    after_loss = partial(survivors.after_loss, keeps_deletes=not topology.lacking(UNDERLAYS))
+    after_loss = partial(survivors.after_loss, keeps_deletes=not topology.lacking(INGEST_BEHIND))
     documents: Documents = {}
     held = held_in_doubt(topology, lambda each: bool(survivors.settled(_with_evidence(each, topology, usable), proof)))
     for number, saved in sorted(topology.shards.in_doubt.items()):

@@ -12,7 +12,7 @@ from shardkv.topology.view import Topology
 from shardkv.wire.spans import Span
 from shardkv_node.engine.compaction.job import Superseded
 from shardkv_node.engine.split_merge.deleted_ranges import in_tokens, keys_and_hash_tokens
-from shardkv_node.engine.split_merge.underlay import SavedRows
+from shardkv_node.engine.split_merge.ingest_behind import SavedRows
 from shardkv_node.runtime.node_context import NodeContext
 
 
@@ -29,7 +29,7 @@ def keeps_deletes(topology: Topology, label: bytes) -> bool:
 
 
 def saved_rows(context: NodeContext, shard: ShardDocument, underlay: Underlay) -> SavedRows:
-    """Return what the engine needs for the underlay of a shard. Raises ShardUnavailable."""
+    """Return what the engine needs for the ingest-behind of a shard. Raises ShardUnavailable."""
     source = context.views.newest.shards.get(underlay.sources.get(context.me().name, 0))
     if source is None or source.dropped:
         raise ShardUnavailable("The saved files were not sent to it, or were dropped.")

@@ -1,11 +1,11 @@
 """`LostShards`: returns the lost parts of a keyspace as files (F8).
 
 Each node with a copy of an affected shard gets the saved shard, in a staging of its own. A shard change, the
-*underlay*, then replaces the shard by a child that has the saved files under its current ones. So later writes and
+*ingest-behind*, then replaces the shard by a child that has the saved files under its current ones. So later writes and
 deletes hide the saved rows, and no row passes through Python here.
 
-Invariant: the transaction that commits an underlay also forgets its part of the loss. So a second run continues with
-what is left, wherever the shards have moved, and however they were split or merged.
+Invariant: the transaction that commits an ingest-behind also forgets its part of the loss. So a second run continues
+with what is left, wherever the shards have moved, and however they were split or merged.
 """
 
 import hashlib
@@ -34,12 +34,12 @@ from shardkv.topology.view import Topology
 from shardkv.wire.spans import Span, next_prefix, outside, overlap
 
 CHANGES_MAX = 16
-"""Underlays in progress at a time. Each pauses the writes to its shard for a moment."""
+"""Ingest-behinds in progress at a time. Each pauses the writes to its shard for a moment."""
 
 
 @dataclass(frozen=True)
 class _Piece:
-    """The tokens that one underlay puts back: they are in one shard, in one saved shard, and in the same losses."""
+    """The tokens that one ingest-behind puts back: in one shard, in one saved shard, and in the same losses."""
 
     tokens: Span
     shard: ShardDocument
@@ -212,7 +212,7 @@ class LostShards:
             if restoring.target.startswith(self._stem):
                 self.cluster.change("drop_keyspace", name=keyspace.name)
 
-    # The underlay
+    # The ingest-behind
 
     def _begin(self, topology: Topology, piece: _Piece) -> None:
         shard, tokens = piece.shard, piece.tokens

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from shardkv.control.commands.restore import is_scratch, shards_of
 from shardkv.control.recovery.terms import grant_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
-from shardkv.control.shards.shard_changes import begin_underlay
+from shardkv.control.shards.shard_changes import begin_ingest_behind
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import has_user_data
 from shardkv.errors import InvalidArgument
@@ -64,13 +64,15 @@ def forget_loss(
     return builder.txn(), {"more": False}
 
 
-def underlay(cluster: ClusterState, *, shard: int, change: str, underlay: Underlay) -> tuple[MetaTxn, dict[str, Any]]:
+def ingest_behind(
+    cluster: ClusterState, *, shard: int, change: str, underlay: Underlay
+) -> tuple[MetaTxn, dict[str, Any]]:
     """Start to put saved rows under a shard. The reply has the id of its `child`; 0: the shard is not ready for it."""
     cluster.require_current()
     topology = cluster.topology
     builder, found = MetaTxnBuilder(topology), topology.shards.get(shard)
     if not (change.isascii() and change.isalnum() and underlay.terms and underlay.versions):
-        raise InvalidArgument("An underlay needs an id of letters and digits, terms and versions.")
+        raise InvalidArgument("An ingest-behind needs an id of letters and digits, terms and versions.")
     if found is None or found.dropped or found.successor or found.change is not None:
         is_repeat = found is not None and found.change is not None and found.change.id == change
         return builder.txn(), {"child": found.change.children[0] if found and found.change and is_repeat else 0}
@@ -84,7 +86,7 @@ def underlay(cluster: ClusterState, *, shard: int, change: str, underlay: Underl
         return builder.txn(), {"child": 0}
     if underlay.term_min > found.term_min:
         grant_term(builder, underlay.term_min)
-    child = begin_underlay(builder, found, underlay, change=change)
+    child = begin_ingest_behind(builder, found, underlay, change=change)
     return builder.txn(), {"child": child}
 
 

@@ -7,7 +7,7 @@ from shardkv.backup.restoring.states import KeyspaceState
 from shardkv.control.recovery import rebuilding
 from shardkv.control.shards import shard_changes
 from shardkv_node.engine.catalog import Catalog
-from shardkv_node.engine.split_merge.underlay import TabletUnderlay
+from shardkv_node.engine.split_merge.ingest_behind import IngestBehind
 from shardkv_node.transactions.home import Home
 from shardkv_node.transactions.locking import Locker
 
@@ -25,10 +25,10 @@ LOSS_REMOVALS = {
     "F8/newer": (
         RESHAPED,
         "back from",
-        (TabletUnderlay._finish, "*self._saved_runs(), *runs_of(above)", "*runs_of(above), *self._saved_runs()"),
+        (IngestBehind._finish, "*self._saved_runs(), *runs_of(above)", "*runs_of(above), *self._saved_runs()"),
     ),
     "F8/deletes": (RESHAPED, "deleted since", (Catalog.keeps_deletes, "return self", "return False and self")),
-    "F8/ranges": (RESHAPED, "deleted since", (TabletUnderlay._deleted_ranges, ", *found", ",")),
+    "F8/ranges": (RESHAPED, "deleted since", (IngestBehind._deleted_ranges, ", *found", ",")),
     "T56/ranges": (RESHAPED, "deleted since", (Locker.lock_to_commit, "if participant.deleted_ranges:", "if False:")),
     "T56/keys": (RESHAPED, "deleted since", (Home._delete_lost_keys, "if absent:", "if False:")),
     "F8/older": (

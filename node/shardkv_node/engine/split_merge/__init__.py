@@ -3,7 +3,7 @@
     splitter        checks a request, and starts the work
     rewrite         creates the new tablets while writes continue
     range_drop      creates a tablet without a range of keys
-    underlay        creates a tablet with saved rows under the current ones
+    ingest_behind   creates a tablet with saved rows under the current ones
     deleted_ranges  finds the saved keys that it must leave out
     last_rows       flushes the fenced sources from memory
     dedupe_merge    merges the hidden tablets

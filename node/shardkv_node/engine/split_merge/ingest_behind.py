@@ -1,4 +1,4 @@
-"""Puts a saved tablet under a live one: a split with one child, which has the files of both (F8).
+"""Ingest-behind puts a saved tablet under a live one: a split with one child, which has the files of both (F8).
 
 The child shares the saved files, unless they also have keys of other hash tokens, or a range was deleted in only some
 of the tokens. The live tablet is rewritten only if it may have rows that the saved state supersedes.
@@ -45,8 +45,8 @@ class SavedRows:
     """Whether no loss remains afterward, so that the child need not remember the deleted ranges."""
 
 
-class TabletUnderlay(TabletRewrite):
-    """An underlay in progress. Create it with `Splitter.underlay`."""
+class IngestBehind(TabletRewrite):
+    """An ingest-behind in progress. Create it with `Splitter.ingest_behind`."""
 
     def __init__(
         self, core: StoreCore, flush: Callable[[], None], tablet: Tablet, child: Tablet, saved: SavedRows
@@ -55,7 +55,7 @@ class TabletUnderlay(TabletRewrite):
         has_old_rows = stored.flushed_version < saved.superseded.highest or any(
             saved.superseded.may_be_in(meta) for metas in stored.levels for meta in metas
         )
-        what = f"The underlay of tablet {tablet.number}"
+        what = f"The ingest-behind of tablet {tablet.number}"
         super().__init__(what, core, flush, [tablet], [child], rewrite=has_old_rows, superseded=saved.superseded)
         self._saved = saved
         self._saved_levels = _within(self._catalog.levels_of(saved.tablet), *saved.keys)

@@ -1,4 +1,4 @@
-"""What a shard remembers of its losses through underlays, drops and merges (F8)."""
+"""What a shard remembers of its losses through ingest-behinds, drops and merges (F8)."""
 
 from msgspec.structs import replace
 
@@ -39,7 +39,7 @@ def test_a_stored_shard_with_a_loss_is_read_whole():
     assert decode_document("shards/4", GOLDEN) == shard
 
 
-def test_an_underlay_ends_the_loss_only_in_its_tokens_and_only_with_all_keys():
+def test_an_ingest_behind_ends_the_loss_only_in_its_tokens_and_only_with_all_keys():
     later, earlier = Loss(0, 100, term=9), Loss(30, 40, term=3)
     shard = shard_of(0, 100, LOSS, later)
     assert child_of(shard, underlay=underlay(20, 100)).losses == [later, Loss(0, 20, 7)]
