@@ -5,7 +5,7 @@
     range_drop      creates a tablet without a range of keys
     ingest_behind   creates a tablet with saved rows under the current ones
     deleted_ranges  finds the saved keys that it must leave out
-    last_rows       flushes the fenced sources from memory
+    final_flush     flushes the fenced sources from memory
     dedupe_merge    merges the hidden tablets
 
 Invariants: whatever happens, the sources are unchanged or the new tablets are active. Rows keep their versions.

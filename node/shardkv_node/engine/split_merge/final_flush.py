@@ -17,7 +17,7 @@ from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tablets.tablet import Tablet
 
 
-class LastRows(StorePart):
+class FinalFlush(StorePart):
     """One such flush. `on_done` gets its error, or None. Tablets that were written to are then still unflushed."""
 
     def __init__(
