@@ -10,7 +10,7 @@
     replica_changes                 the tasks of a move, and of splits and merges with replicas
     write_pace                      slows down writers that a split or merge does not gain on
     sweeper                         drops a tablet that is no longer listed, once other nodes confirm their copies
-    clears                          drops the rest of a range for FLUSHDB, while its request waits
+    truncations                     drops the rest of a range for FLUSHDB, while its request waits
     lost_shards                     keeps deletes after an accepted loss, and finds the saved rows that go under them
     salvage                         creates a shard from the tablets of its parents, after an accepted loss
     shard_reporter, request_sample  report shards, changes and load to the controller

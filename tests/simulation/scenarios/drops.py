@@ -140,7 +140,7 @@ def _fill_cache(s):
 
 
 def _start_slow_clear(s, db, prefix, seconds):
-    """Return a clear that has deleted its first keys, and waits for the frozen metadata processes."""
+    """Return a truncation that has deleted its first keys, and waits for the frozen metadata processes."""
     for name in s.cluster.metas:
         s.faults.pause(name, seconds)
     clearing = BackgroundCall(lambda: db._clear(prefix, None))
@@ -158,9 +158,10 @@ def clear_drops_whole_files():
         db.put(prefix, b"later")
         run(3)
         expect(
-            [*db.scan(prefix=prefix)] == [(prefix, b"later")] and db.get(s.b + b"kept"), "A clear has other effects."
+            [*db.scan(prefix=prefix)] == [(prefix, b"later")] and db.get(s.b + b"kept"),
+            "A truncation has other effects.",
         )
-    expect(s.shard_of(s.b).id != before, "A clear has deleted key by key.")
+    expect(s.shard_of(s.b).id != before, "A truncation has deleted key by key.")
     return s.end()
 
 
@@ -179,25 +180,27 @@ def node_fails_during_a_clear():
         while attempt(db.put, prefix, b"later"):
             run(1)
         run(10)
-        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A clear has left rows, or dropped a later write.")
-        expect(db.get(s.b + b"kept") == kept, "A clear has dropped other rows.")
+        expect(
+            [*db.scan(prefix=prefix)] == [(prefix, b"later")], "A truncation has left rows, or dropped a later write."
+        )
+        expect(db.get(s.b + b"kept") == kept, "A truncation has dropped other rows.")
     return s.end()
 
 
 @_with_early_drops
-def clear_begins_after_its_reply():
+def truncation_begins_after_its_reply():
     s = _stage()
     prefix = _fill_cache(s)
     with Client(ROUTERS, timeout=20) as db:
         _start_slow_clear(s, db, prefix, 1.6).result()
         db.put(prefix, b"later")
         run(4)
-        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A clear has dropped a later write.")
+        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A truncation has dropped a later write.")
     return s.end()
 
 
 @_with_early_drops
-def clear_is_overtaken_by_its_repeat():
+def truncation_is_overtaken_by_its_repeat():
     s = _stage()
     prefix = _fill_cache(s)
     with Client(ROUTERS, timeout=20) as first, Client(ROUTERS, timeout=20) as db:
@@ -206,12 +209,12 @@ def clear_is_overtaken_by_its_repeat():
         db.put(prefix, b"later")
         clearing.result()
         run(2)
-        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A clear has dropped a later write.")
+        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A truncation has dropped a later write.")
     return s.end()
 
 
 @_with_early_drops
-def watch_starts_during_a_clear():
+def watch_starts_during_a_truncation():
     s = _stage()
     prefix = _fill_cache(s)
     with Client(ROUTERS, timeout=20) as first, Client(ROUTERS, timeout=20) as db:
@@ -219,7 +222,7 @@ def watch_starts_during_a_clear():
         with db.watch(prefix=prefix) as watch:
             cursor, left = watch.cursor, [*db.scan(prefix=prefix, keys_only=True)]
         clearing.result()
-        expect(_events(db, prefix, cursor) == left, "A clear has ended a watch.")
+        expect(_events(db, prefix, cursor) == left, "A truncation has ended a watch.")
     return s.end()
 
 

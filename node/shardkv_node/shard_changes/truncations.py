@@ -1,4 +1,4 @@
-"""`Clears`: a DELETE_RANGE with `may_drop`, as of FLUSHDB, has the primary drop the rest of its range (D13 to D15).
+"""`Truncations`: a DELETE_RANGE with `may_drop`, as of FLUSHDB, drops the rest of its range by files (D13 to D15).
 
 That is the shard change of `drop-range`, but the primary begins it, and it belongs to no job. Whatever is in its way,
 the request just returns its frontier, and the delete continues key by key.
@@ -40,7 +40,7 @@ _Send = Callable[[DeleteRangeReply], object]
 
 
 @dataclass(slots=True)
-class _Clear:
+class _Truncation:
     route: int
     keys: Span
     change: str
@@ -48,13 +48,13 @@ class _Clear:
     child: int = 0
 
 
-class Clears:
-    """The clears of one node. Each shard has at most one."""
+class Truncations:
+    """The truncations of one node. Each shard has at most one."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._tasks = Tasks()
-        self._waiting: dict[int, _Clear] = {}
+        self._waiting: dict[int, _Truncation] = {}
         self._rests: set[int] = set()
         self._beginning = asyncio.Lock()
         """Each begin compares the counter of shard ids, so concurrent ones would only be rejected."""
@@ -64,33 +64,33 @@ class Clears:
         """See `Dropper`."""
         shard = shard_of(route)
         is_free = shard not in self._waiting and shard not in self._rests
-        return is_free and self._ready_shard(self._context.views.newest, _Clear(route, keys, "")) is not None
+        return is_free and self._ready_shard(self._context.views.newest, _Truncation(route, keys, "")) is not None
 
     def drop(self, route: int, keys: Span, deadline: float | None, reply: DeleteRangeReply, send: _Send) -> None:
         """See `Dropper`."""
         if not self.can_drop(route, keys):
             send(reply)
             return
-        clear = self._waiting[shard_of(route)] = _Clear(route, keys, os.urandom(8).hex())
-        self._tasks.start(self._run(clear, deadline, reply, send))
+        truncation = self._waiting[shard_of(route)] = _Truncation(route, keys, os.urandom(8).hex())
+        self._tasks.start(self._run(truncation, deadline, reply, send))
 
     def withdraw(self, shard: int, keys: Span) -> None:
         """See `Dropper`."""
-        if (clear := self._waiting.get(shard)) is not None and overlap(clear.keys, keys):
-            clear.is_withdrawn = True
+        if (truncation := self._waiting.get(shard)) is not None and overlap(truncation.keys, keys):
+            truncation.is_withdrawn = True
 
     async def close(self) -> None:
         self._tasks.cancel()
         await self._tasks.wait()
 
-    async def _run(self, clear: _Clear, deadline: float | None, reply: DeleteRangeReply, send: _Send) -> None:
-        loop, shard, is_dropped = asyncio.get_running_loop(), shard_of(clear.route), False
+    async def _run(self, truncation: _Truncation, deadline: float | None, reply: DeleteRangeReply, send: _Send) -> None:
+        loop, shard, is_dropped = asyncio.get_running_loop(), shard_of(truncation.route), False
         wait_s = WAIT_S if deadline is None else min(WAIT_S, (deadline - loop.time()) / 2)
         try:
             with suppress(TimeoutError, ShardKVError):
                 async with asyncio.timeout(wait_s):
-                    await self._begin(clear)
-                    is_dropped = await self._has_committed(clear)
+                    await self._begin(truncation)
+                    is_dropped = await self._has_committed(truncation)
         finally:
             del self._waiting[shard]
             send(DeleteRangeReply(reply.deleted, None) if is_dropped else reply)
@@ -99,61 +99,61 @@ class Clears:
             self._rests.add(shard)
             loop.call_later(REST_S, self._rests.discard, shard)
 
-    async def _begin(self, clear: _Clear) -> None:
+    async def _begin(self, truncation: _Truncation) -> None:
         async with self._beginning:
             try:
                 async with asyncio.timeout(BEGIN_S):
-                    await self._context.resolver.begin(lambda topology: self._begin_txn(topology, clear))
+                    await self._context.resolver.begin(lambda topology: self._begin_txn(topology, truncation))
             except TimeoutError, ShardKVError:
                 for other in self._waiting.values():  # or each would wait for the metadata store in turn
                     other.is_withdrawn |= not other.child
                 raise
 
-    def _begin_txn(self, topology: Topology, clear: _Clear) -> MetaTxn | None:
-        if (shard := self._ready_shard(topology, clear)) is None:
+    def _begin_txn(self, topology: Topology, truncation: _Truncation) -> MetaTxn | None:
+        if (shard := self._ready_shard(topology, truncation)) is None:
             return None
-        builder, clear.child = MetaTxnBuilder(topology), next_shard_id(topology)
-        begin_drop(builder, shard, clear.keys, clear.child, change=clear.change, job=0)
+        builder, truncation.child = MetaTxnBuilder(topology), next_shard_id(topology)
+        begin_drop(builder, shard, truncation.keys, truncation.child, change=truncation.change, job=0)
         return builder.txn()
 
-    async def _has_committed(self, clear: _Clear) -> bool:
+    async def _has_committed(self, truncation: _Truncation) -> bool:
         """Wait for the end of the change. In doubt it has failed, and the next step finds that no key is left."""
         views = self._context.views
         while (
-            (shard := views.newest.shards.get(shard_of(clear.route)))
+            (shard := views.newest.shards.get(shard_of(truncation.route)))
             and shard.change
-            and shard.change.id == clear.change
+            and shard.change.id == truncation.change
         ):
             await views.wait_newer()
-        child = views.newest.shards.get(clear.child)
-        return child is not None and child.last_change == clear.change
+        child = views.newest.shards.get(truncation.child)
+        return child is not None and child.last_change == truncation.change
 
-    def _ready_shard(self, topology: Topology, clear: _Clear) -> ShardDocument | None:
+    def _ready_shard(self, topology: Topology, truncation: _Truncation) -> ShardDocument | None:
         """Return the shard, if its drop can begin. A replica that missed it would have to copy the shard (D7)."""
-        shard = topology.shards.get(shard_of(clear.route))
-        if shard is None or route_of(shard.id, shard.epoch) != clear.route or shard.isr != shard.holders:
+        shard = topology.shards.get(shard_of(truncation.route))
+        if shard is None or route_of(shard.id, shard.epoch) != truncation.route or shard.isr != shard.holders:
             return None
         is_busy = shard.change or shard.successor or shard.doubt or shard.dropped or shard.restoring
         is_busy = is_busy or shard.keyspace in topology.repartitions
-        is_too_long = max(len(bound or b"") for bound in clear.keys) > DROP_BOUND_BYTES_MAX
-        return None if is_busy or is_too_long or self._obstacle(clear) else shard
+        is_too_long = max(len(bound or b"") for bound in truncation.keys) > DROP_BOUND_BYTES_MAX
+        return None if is_busy or is_too_long or self._obstacle(truncation) else shard
 
-    def _obstacle(self, clear: _Clear) -> str:
+    def _obstacle(self, truncation: _Truncation) -> str:
         """Return why the keys must not be dropped; empty if they may."""
         context = self._context
-        if clear.is_withdrawn:
+        if truncation.is_withdrawn:
             return "Another delete has removed the keys."
         if context.committer.read_only:
             return "The cluster is read-only."
-        hidden = context.store.tablets.find(context.tablet_of_shard(shard_of(clear.route))).records
+        hidden = context.store.tablets.find(context.tablet_of_shard(shard_of(truncation.route))).records
         recorded = RecordedRanges.decode(None if hidden is None else hidden.get(RANGES))
-        if any(overlap(clear.keys, each[:2]) for each in recorded.entries):
+        if any(overlap(truncation.keys, each[:2]) for each in recorded.entries):
             return "Its keys are watched."
         return ""
 
     def _confirm(self, change: Change) -> None:
         """Requires that the shard accepts no more writes, so that no watch can start either."""
         if change.drop is not None and not change.job:
-            clear = next((each for each in self._waiting.values() if each.change == change.id), None)
-            if problem := "The delete no longer waits for it." if clear is None else self._obstacle(clear):
+            truncation = next((each for each in self._waiting.values() if each.change == change.id), None)
+            if problem := "The delete no longer waits for it." if truncation is None else self._obstacle(truncation):
                 raise ShardUnavailable(problem)
