@@ -19,7 +19,7 @@ from shardkv.wire.frames import (
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op, raw
 from shardkv_node.engine.tables.read_counts import BYTES_READ
 from shardkv_node.sizes.shard import ShardSize, row_of
-from shardkv_node.sizes.spared_rows import RowKind
+from shardkv_node.sizes.unevictable_rows import RowKind
 from tests.node.cold_disk import cold_node
 from tests.node.committer_world import ONE, write
 

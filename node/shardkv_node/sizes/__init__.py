@@ -3,8 +3,10 @@
     service     the `Sizes` of a node: follows the topology, and passes writes, reads and calls to the next files
     keyspace    one keyspace on one node: its total, the exchange with the other primaries, and who evicts
     admission   which writes must wait, and which are refused
-    upkeep_rows the rows of queues and tables that need no room
-    spared_rows the rows that are never evicted
+    quota_exempt_rows
+                the rows of queues and tables that need no quota
+    unevictable_rows
+                the rows that are never evicted
     shard       the size of one served shard: counted once by a scan, then kept current by its writes
     live_bytes  a sum of sizes from which expired rows leave
     recency     when keys were last used
@@ -54,8 +56,8 @@ Z12 A node orders evictions only after an exchange with all other primaries that
     excess that another node has removed up to a second ago.
 Z13 An eviction spares locks, and the rows of queues, tables and logs. Otherwise a lock gets two holders, a job is lost,
     or a query misses records.
-Z14 A keyspace that evicts judges writes like one that refuses, but by the size of its spared rows, and no write waits
-    for their eviction. Otherwise they grow without bound, or a queue that fills the keyspace cannot be drained.
+Z14 A keyspace that evicts judges writes like one that refuses, but by the size of its unevictable rows, and no write
+    waits for their eviction. Otherwise they grow without bound, or a queue that fills the keyspace cannot be drained.
 
 The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
 tests/simulation/removals/sizes.py.

@@ -22,8 +22,8 @@ from shardkv.wire.transactions import Growth
 from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.sizes.live_bytes import is_fleeting
+from shardkv_node.sizes.quota_exempt_rows import is_definition, is_lease
 from shardkv_node.sizes.shard import ShardSize
-from shardkv_node.sizes.upkeep_rows import is_definition, is_lease
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.queued_write import QueuedWrite
 
@@ -248,14 +248,14 @@ def growth_of_write(shard: ShardSize, write: WriteRequest, now_ms: int) -> Growt
     existing = {key for key, version in write.conditions if version}
     if existing:  # a take puts the job under a new key
         existing.update(key for key, kind in zip(write.keys, kinds, strict=True) if kind != DELETE)
-    needs_room = [
+    needs_quota = [
         not (is_fleeting(expiry_ms, now_ms) or (expiry_ms and not value and is_lease(key, existing)))
         for key, value, expiry_ms in zip(write.keys, write.values, expand_u64(write.expiries, count), strict=True)
     ]
     growth = growth_of(
         shard,
-        compress(write.keys, needs_room),
-        compress(kinds, needs_room),
-        compress(write.values, needs_room),
+        compress(write.keys, needs_quota),
+        compress(kinds, needs_quota),
+        compress(write.values, needs_quota),
     )
     return Growth() if write.add is not None and growth.bytes < write.size else growth

@@ -1,7 +1,8 @@
 """`Evictor`: deletes the keys of one shard that were not used recently.
 
 Its *hand* moves through the keys in a circle, as in the CLOCK algorithm, but only while the shard owes bytes. It takes
-the rows whose stamps are among the oldest of a sample (recency.py), apart from those that are spared (spared_rows.py).
+the rows whose stamps are among the oldest of a sample (recency.py), apart from the unevictable ones
+(unevictable_rows.py).
 """
 
 import asyncio
@@ -16,9 +17,9 @@ from shardkv.wire.sizes import EvictionOrder
 from shardkv_node.engine.rows.columns import DELETE, VERSION_MAX
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.sizes.recency import Oldest, Reads
+from shardkv_node.sizes.recency import EvictionCandidates, LastReads
 from shardkv_node.sizes.shard import ShardSize
-from shardkv_node.sizes.spared_rows import RowKind
+from shardkv_node.sizes.unevictable_rows import RowKind
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.queued_write import QueuedWrite
 
@@ -41,7 +42,7 @@ class Eviction(WriteRequest):
 class Evictor:
     """The evictions of one shard during one period."""
 
-    def __init__(self, context: NodeContext, shard: ShardSize, reads: Reads) -> None:
+    def __init__(self, context: NodeContext, shard: ShardSize, reads: LastReads) -> None:
         self._store = context.store
         self._committer = context.committer
         self._disk = context.disk
@@ -52,7 +53,7 @@ class Evictor:
         """Rows that were used later stay."""
         self._ordered_bytes = 0
         self._target_bytes = 0
-        self._oldest: Oldest | None = None
+        self._oldest: EvictionCandidates | None = None
         self._oldest_until_ms = 0
         self._rests_until_ms = 0
 
@@ -122,9 +123,9 @@ class Evictor:
             return False
         page, all_sizes, kinds = scanned
         assert page.versions is not None and page.expiries is not None
-        lowest_spared = RowKind.TOKEN if shard.spares_tokens else RowKind.SPARED  # Z13
+        lowest_unevictable = RowKind.TOKEN if shard.spares_tokens else RowKind.UNEVICTABLE  # Z13
         is_old = [
-            *map(and_, map(self._stamp_max.__ge__, page.versions), map(lowest_spared.__gt__, kinds), strict=False)
+            *map(and_, map(self._stamp_max.__ge__, page.versions), map(lowest_unevictable.__gt__, kinds), strict=False)
         ]
         keys = [*compress(page.keys, is_old)]
         sizes = compress(all_sizes, is_old)

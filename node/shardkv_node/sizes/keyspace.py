@@ -27,7 +27,7 @@ from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.sizes.admission import MARGIN, SizeAdmission
 from shardkv_node.sizes.evictor import Evictor, Turn
-from shardkv_node.sizes.recency import Reads
+from shardkv_node.sizes.recency import LastReads
 from shardkv_node.sizes.shard import Row, ShardSize
 from shardkv_node.transactions.peers import Answer, Peers
 from shardkv_node.writes.claims.table import LockWait
@@ -56,13 +56,13 @@ DAMAGE_RETRY_S = 5.0
 
 
 @dataclass(frozen=True)
-class Tools:
+class SizeContext:
     """What all keyspaces of a node share."""
 
     context: NodeContext
     peers: Peers
     turn: Turn
-    reads: Callable[[], Reads]
+    reads: Callable[[], LastReads]
     on_evicted: Callable[[str, int], None]
 
 
@@ -80,15 +80,15 @@ class ServedShard:
 class KeyspaceSize:
     """The size of one keyspace. It lasts from the first served shard until the last, or until the limit is removed."""
 
-    def __init__(self, tools: Tools, document: KeyspaceDocument) -> None:
+    def __init__(self, shared: SizeContext, document: KeyspaceDocument) -> None:
         assert document.limit is not None
-        self._tools = tools
-        self._views = tools.context.views
-        self._store = tools.context.store
-        self._node = tools.context.me().name
+        self._shared = shared
+        self._views = shared.context.views
+        self._store = shared.context.store
+        self._node = shared.context.me().name
         self._loop = asyncio.get_running_loop()
         self.document = document
-        self.admission = SizeAdmission(document.name, document.limit, tools.context.committer)
+        self.admission = SizeAdmission(document.name, document.limit, shared.context.committer)
         self.shards: dict[int, ServedShard] = {}
         """By id."""
         self._heard: dict[int, ShardUse] = {}
@@ -109,7 +109,7 @@ class KeyspaceSize:
     # Changes of the topology
 
     def add(self, period: ServingPeriod) -> ServedShard:
-        shard = self.shards[period.shard] = ServedShard(ShardSize(self._tools.context, period))
+        shard = self.shards[period.shard] = ServedShard(ShardSize(self._shared.context, period))
         shard.tasks.start(self._keep_up(shard))
         if not self.admission.limit.evicts:
             self.admission.is_unsure = True
@@ -138,7 +138,7 @@ class KeyspaceSize:
         is_confirmed = self._views.complete_revision >= self._views.newest.revision
         for shard in self.shards.values() if document.limit.evicts and is_confirmed else ():
             if shard.evictor is None:
-                shard.evictor = Evictor(self._tools.context, shard.size, self._tools.reads())
+                shard.evictor = Evictor(self._shared.context, shard.size, self._shared.reads())
                 self._is_due.set()
 
     def close(self) -> None:
@@ -173,7 +173,7 @@ class KeyspaceSize:
     # Counting and evicting
 
     async def _keep_up(self, shard: ServedShard) -> None:
-        size, committer = shard.size, self._tools.context.committer
+        size, committer = shard.size, self._shared.context.committer
         await called_back(partial(committer.barrier, tablet=size.period.tablet))  # earlier writes were not counted
         while True:
             shard.has_work.clear()
@@ -192,7 +192,7 @@ class KeyspaceSize:
     async def _count(self, size: ShardSize) -> None:
         try:
             while not size.is_counted:
-                await self._tools.context.disk.run(size.count_step, self._tools.turn)
+                await self._shared.context.disk.run(size.count_step, self._shared.turn)
         except StorageError:
             size.is_damaged = True
             raise
@@ -201,13 +201,13 @@ class KeyspaceSize:
 
     async def _evict(self, evictor: Evictor) -> None:
         try:
-            count = await evictor.evict_some(self._tools.turn)
+            count = await evictor.evict_some(self._shared.turn)
         except StorageError as error:
             if not error.retriable:  # a full disk passes, and concerns the other shards too
                 evictor.rest()
                 self._is_due.set()
             raise
-        self._tools.on_evicted(self.document.name, count)
+        self._shared.on_evicted(self.document.name, count)
         if evictor.owed_bytes and not count:  # other shards may have keys that are not claimed
             await asyncio.sleep(RETRY_S)
             evictor.cancel()
@@ -274,7 +274,7 @@ class KeyspaceSize:
         limit = self.admission.limit
         if limit.evicts and 2 * self.admission.spared_bytes < limit.max_bytes:  # its writes wait for evictions instead
             return []
-        claims = self._tools.context.committer.claims
+        claims = self._shared.context.committer.claims
         tablets = [shard.size.period.tablet for shard in self.shards.values()]
         locks = [lock for tablet in tablets if tablet in claims.queues for lock in claims.queues[tablet].locks()]
         wait = LockWait(claims, COMMITS_WAIT_S)
@@ -338,7 +338,7 @@ class KeyspaceSize:
         sizes = {use.shard: use.bytes for use in request.uses}
         for node in nodes:
             if node not in self._calls:
-                call = self._calls[node] = self._tools.peers.call(node, Op.EXCHANGE_SIZES, request, CALL_TIMEOUT_S)
+                call = self._calls[node] = self._shared.peers.call(node, Op.EXCHANGE_SIZES, request, CALL_TIMEOUT_S)
                 call.add_done_callback(partial(self._on_answer, node, sizes, self._loop.time()))
 
     def _on_answer(self, node: str, sizes: dict[int, int], sent_at: float, call: Answer) -> None:
@@ -361,7 +361,7 @@ class KeyspaceSize:
         uses, admission = self.add_up(), self.admission
         self._heard = {use.shard: self._heard[use.shard] for use in uses if use.shard in self._heard}
         limit = admission.limit
-        may_evict = limit.evicts and not self._tools.context.committer.read_only
+        may_evict = limit.evicts and not self._shared.context.committer.read_only
         if may_evict and admission.total - self._owed_bytes > limit.max_bytes:
             if has_asked_all:
                 self._order_evictions(uses)

@@ -23,7 +23,7 @@ _run = deque[None](maxlen=0).extend
 """Consumes an iterator for its side effects."""
 
 
-class Reads:
+class LastReads:
     """The last reads of all evicting shards of a node."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ def _slots_of(keys: Iterable[bytes]) -> Iterator[int]:
     return map(and_, map(crc32, keys), repeat(SLOTS - 1))
 
 
-class Oldest(NamedTuple):
+class EvictionCandidates(NamedTuple):
     """The rows of a shard that were used least recently."""
 
     stamp: int
@@ -88,7 +88,7 @@ class RowSampler:
         self._lacks_rows = below > self._hashes_below
         self._hashes_below = below
 
-    def oldest(self, reads: Reads, now_ms: int) -> Oldest | None:
+    def oldest(self, reads: LastReads, now_ms: int) -> EvictionCandidates | None:
         """Return the oldest rows, at least one. None: the sample is empty."""
         self._drop_expired(now_ms)
         if not self._rows:
@@ -96,7 +96,7 @@ class RowSampler:
         versions, sizes, _ = zip(*self._rows.values(), strict=True)
         rows = sorted(zip(reads.stamps(self._rows, versions), sizes, strict=True))
         del rows[1 + int(OLDEST_SHARE * (len(rows) - 1)) :]
-        return Oldest(rows[-1][0], sum(size for _, size in rows[::2]) / sum(sizes))
+        return EvictionCandidates(rows[-1][0], sum(size for _, size in rows[::2]) / sum(sizes))
 
     def _drop_expired(self, now_ms: int) -> None:
         self._rows = {key: row for key, row in self._rows.items() if not 0 < row[2] <= now_ms}

@@ -26,8 +26,8 @@ from shardkv_node.replication.links import peer_name
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.sizes.admission import growth_of, growth_of_write
 from shardkv_node.sizes.evictor import Eviction
-from shardkv_node.sizes.keyspace import KeyspaceSize, ServedShard, Tools
-from shardkv_node.sizes.recency import Reads
+from shardkv_node.sizes.keyspace import KeyspaceSize, ServedShard, SizeContext
+from shardkv_node.sizes.recency import LastReads
 from shardkv_node.sizes.shard import ABSENT, Row, row_of
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.writes.queued_write import QueuedWrite
@@ -44,8 +44,8 @@ class SizeService:
     def __init__(self, context: NodeContext, peers: Peers) -> None:
         self._context = context
         self._loop = asyncio.get_running_loop()
-        self._reads = cache(Reads)
-        self._tools = Tools(context, peers, self._turn, self._reads, self._on_evicted)
+        self._reads = cache(LastReads)
+        self._shared = SizeContext(context, peers, self._turn, self._reads, self._on_evicted)
         self._topology = Topology()
         self.limited: dict[str, KeyspaceDocument] = {}
         """All keyspaces with a limit, also those that are not usable."""
@@ -101,7 +101,7 @@ class SizeService:
             return
         document = self.limited[shard.keyspace]
         if shard.keyspace not in self._keyspaces:
-            self._keyspaces[shard.keyspace] = KeyspaceSize(self._tools, document)
+            self._keyspaces[shard.keyspace] = KeyspaceSize(self._shared, document)
         keyspace = self._keyspaces[shard.keyspace]
         self._served[period.tablet] = keyspace, keyspace.add(period)
         self._sized.add(period.tablet)
@@ -206,7 +206,7 @@ class SizeService:
 
     # Transactions
 
-    async def wait_for_room(self, tablet: int, size: int, deadline: float | None) -> None:
+    async def wait_for_quota(self, tablet: int, size: int, deadline: float | None) -> None:
         keyspace, _ = self._served[tablet]
         if keyspace.admission.is_closed or keyspace.admission.may_refuse(size):  # Z6, Z9
             keyspace.hurry()

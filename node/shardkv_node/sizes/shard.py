@@ -17,7 +17,7 @@ from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.sizes.live_bytes import LiveBytes
 from shardkv_node.sizes.recency import RowSampler, Timeline
-from shardkv_node.sizes.spared_rows import RowKind, kind_of, kind_of_large
+from shardkv_node.sizes.unevictable_rows import RowKind, kind_of, kind_of_large
 
 Row = tuple[int, int, RowKind]
 """The size of a key with its value, its expiry, and whether it may be evicted."""
@@ -38,7 +38,7 @@ class ShardSize:
         self._store: Store = context.store
         self._tablet = context.store.tablets.find(period.tablet)
         self.live = LiveBytes()
-        self._parts = {RowKind.TOKEN: LiveBytes(), RowKind.SPARED: LiveBytes()}
+        self._parts = {RowKind.TOKEN: LiveBytes(), RowKind.UNEVICTABLE: LiveBytes()}
         """The rows of `live` that are not simply evictable."""
         self.token_bytes_max = 0
         """While the tokens fit into this, they are spared."""
@@ -64,7 +64,7 @@ class ShardSize:
     @property
     def spared_bytes(self) -> int:
         tokens = self._parts[RowKind.TOKEN].total if self.spares_tokens else 0
-        return min(self.live.total, self._parts[RowKind.SPARED].total + tokens)
+        return min(self.live.total, self._parts[RowKind.UNEVICTABLE].total + tokens)
 
     @property
     def sample(self) -> RowSampler:

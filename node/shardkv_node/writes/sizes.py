@@ -20,11 +20,11 @@ class Sizes(Protocol):
     def on_sequenced(self, entries: Sequence[RowsEntry]) -> None:
         """Count the rows of a group, before they are applied."""
 
-    async def wait_for_room(self, tablet: int, size: int, deadline: float | None) -> None:
+    async def wait_for_quota(self, tablet: int, size: int, deadline: float | None) -> None:
         """Wait until a commit with this many bytes may start. Raises Overloaded."""
 
     def growth_of(self, tablet: int, keys: Sequence[bytes], kinds: bytes, values: Sequence[bytes]) -> Growth:
         """Return what a locked part would add."""
 
     def admit_commit(self, tablet: int, own: Growth, others: Growth) -> None:
-        """Raise KeyspaceFull unless there is room for the part of the home and those of the other shards."""
+        """Raise KeyspaceFull unless there is quota for the writes of the home and of the other participants."""

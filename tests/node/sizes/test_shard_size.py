@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from shardkv_node.engine.rows.source import ScanPage
-from shardkv_node.sizes.recency import Reads
+from shardkv_node.sizes.recency import LastReads
 from shardkv_node.sizes.shard import ABSENT, ShardSize, row_of
 
 
@@ -18,4 +18,4 @@ def test_rows_that_are_counted_in_flight_join_the_sample():
     size.write({b"written": row_of(b"written", bytes(93), 0), b"deleted": ABSENT})
     size.count_step()
     assert size.live.total == 100
-    assert size.sample.oldest(Reads(), 1000) == (7, 1)
+    assert size.sample.oldest(LastReads(), 1000) == (7, 1)

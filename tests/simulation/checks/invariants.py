@@ -11,7 +11,7 @@ from unittest.mock import patch
 from shardkv.errors import StorageError
 from shardkv_node.engine.writes.history import History
 from shardkv_node.sizes.shard import row_of
-from shardkv_node.sizes.spared_rows import RowKind
+from shardkv_node.sizes.unevictable_rows import RowKind
 from shardkv_node.transactions.stored import has_slots
 from shardkv_node.watch.invariants import HistoryChecker
 from tests.simulation.world import scheduler

@@ -91,7 +91,7 @@ SIZE_REMOVALS = {
     "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "not item.has_fresh_sizes", "False")),
     "Z9/own-parts": (PARTS, "there is room", (KeyspaceSize._keep_exchanging, "gather(*commits)", "gather()")),
     "Z9/other-parts": (PARTS, "there is room", (KeyspaceSize.answer, "self._commits_in_progress()", "[]")),
-    "Z9/commit": (ROOM, "there is room", (SizeService.wait_for_room, " or keyspace.admission.may_refuse(size)", "")),
+    "Z9/commit": (ROOM, "there is room", (SizeService.wait_for_quota, " or keyspace.admission.may_refuse(size)", "")),
     "sizes/count": (
         "cache_stays_full_through_changes_and_faults",
         FINDING,
@@ -112,7 +112,7 @@ SIZE_REMOVALS = {
         "free bytes goes on",
         (KeyspaceSize._decide, "if has_asked_all:", "if True:"),
     ),
-    "Z13": (SPARED, "was evicted", (Evictor._move_hand, "map(lowest_spared.__gt__, kinds)", "repeat(True)")),
+    "Z13": (SPARED, "was evicted", (Evictor._move_hand, "map(lowest_unevictable.__gt__, kinds)", "repeat(True)")),
     "Z14/refused": (SPARED, "jobs answers", (SizeAdmission.kept_bytes.fget, "self.spared_bytes if", "0 if")),
     "Z14/drained": (SPARED, "be drained", (KeyspaceSize._decide, "admission.spared_bytes) +", "0) +")),
 }

@@ -9,7 +9,7 @@ import pytest
 from shardkv.tables.definition import TableKeys, join_parts
 from shardkv.tables.keys import encode_part
 from shardkv.value_codec import LockValue, to_codec
-from shardkv_node.sizes.spared_rows import RowKind, kind_of, kind_of_large
+from shardkv_node.sizes.unevictable_rows import RowKind, kind_of, kind_of_large
 
 CACHED = [
     (b"page:1", b'{"a":1}'),
@@ -35,7 +35,7 @@ def test_cached_rows_that_only_resemble_others_are_evictable(key, value):
 def test_a_lock_is_spared_with_any_host_name(codec):
     for length in range(256):
         value = to_codec(codec).encode(LockValue("h" * length + " pid 4194304"))
-        assert (kind_of(b"any", value, 1), kind_of(b"any", value, 0)) == (RowKind.SPARED, RowKind.EVICTABLE)
+        assert (kind_of(b"any", value, 1), kind_of(b"any", value, 0)) == (RowKind.UNEVICTABLE, RowKind.EVICTABLE)
 
 
 @pytest.mark.parametrize("new_uuid", [uuid.uuid1, uuid.uuid4])
@@ -49,9 +49,9 @@ def test_every_key_of_a_table_is_spared():
         texts = ["".join(rng.choices("a#{}|%: !\n\0\xe9", k=rng.randrange(4))) for _ in range(rng.randint(1, 3))]
         parts = [encode_part(text, "text") for text in texts] + [encode_part(rng.uniform(-99, 99), "number")]
         record_id = join_parts(parts, tag=rng.random() < 0.5)
-        assert kind_of(keys.prefix + record_id, b"{}", 0) is RowKind.SPARED
+        assert kind_of(keys.prefix + record_id, b"{}", 0) is RowKind.UNEVICTABLE
         large = b" " * rng.randrange(60) + rng.choice([b"{", b"["]) + bytes(400)
         assert kind_of_large(keys.prefix + record_id, large[:40]) is kind_of(keys.prefix + record_id, large, 1)
-        assert kind_of(keys.index_prefix("i") + record_id, record_id, 0) is RowKind.SPARED
+        assert kind_of(keys.index_prefix("i") + record_id, record_id, 0) is RowKind.UNEVICTABLE
     others = keys.definition, keys.progress("i"), keys.builder("i"), keys.migration("~m"), keys.notes("a")
-    assert {kind_of_large(key, bytes(40)) for key in others} == {RowKind.SPARED}
+    assert {kind_of_large(key, bytes(40)) for key in others} == {RowKind.UNEVICTABLE}

@@ -14,7 +14,7 @@ from enum import IntEnum
 class RowKind(IntEnum):
     EVICTABLE = 0
     TOKEN = 1
-    SPARED = 2
+    UNEVICTABLE = 2
 
 
 _TABLE = rb"[\w./-]{1,100}+:"
@@ -52,10 +52,10 @@ _TOKEN = re.compile(rb"[0-9a-f]{12}[14][0-9a-f]{3}[89ab][0-9a-f]{15}")
 def kind_of(key: bytes, value: bytes, expiry_ms: int) -> RowKind:
     """Return whether a row may be evicted."""
     if _BY_KEY.match(key) or (expiry_ms and len(value) <= _HOLDER_BYTES_MAX and _HOLDER.fullmatch(value)):
-        return RowKind.SPARED
+        return RowKind.UNEVICTABLE
     forms = _BY_KEY_AND_VALUE if _SOME_VALUE.match(value) and _DEPENDS_ON_VALUE.fullmatch(key) else None
     if forms and any(keys.fullmatch(key) and values.match(value) for keys, values in forms):
-        return RowKind.SPARED
+        return RowKind.UNEVICTABLE
     return RowKind.TOKEN if len(value) == 32 and _TOKEN.fullmatch(value) else RowKind.EVICTABLE
 
 

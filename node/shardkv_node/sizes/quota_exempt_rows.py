@@ -1,9 +1,9 @@
-"""The rows that a queue or a table must write in order to shrink, and that therefore need no room (Z7). Pure.
+"""The rows that a queue or a table must write in order to shrink, and that therefore need no quota (Z7). Pure.
 
     queue:{NAME}:lease:TOKEN:ID   the lease of a job, if the write shows that queue:{NAME}:run:TOKEN:ID exists
     NAME:!definition              the definition of a table, up to DEFINITION_BYTES_MAX
 
-Each belongs to a row that did need room, so they cannot grow a keyspace without bound. The node knows them by their
+Each belongs to a row that did need quota, so they cannot grow a keyspace without bound. The node knows them by their
 keys, which are stored formats, so that the rule needs nothing from the clients.
 """
 
