@@ -15,7 +15,7 @@
     salvage                         creates a shard from the tablets of its parents, after an accepted loss
     shard_reporter, request_sample  report shards, changes and load to the controller
     sampler                         reads the rows from which the live size and the keys of each shard are estimated
-    part_bounds, key_groups         find bounds that cut no table, log or tag
+    census, key_groups              find bounds that cut no table, log or tag
 
 Invariants: each step is durable before the next. A task that fails aborts its change.
 

@@ -10,7 +10,7 @@ from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets.dead_rows import BlockTooLarge
 from shardkv_node.engine.tablets.live_rows import LiveRows
-from shardkv_node.shard_changes.part_bounds import Census
+from shardkv_node.shard_changes.census import Census
 
 type Samples = LiveRows | Census
 

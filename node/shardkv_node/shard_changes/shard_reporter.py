@@ -33,7 +33,7 @@ from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.live_rows import LiveRows
 from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of, tail_bound
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.shard_changes.part_bounds import Census
+from shardkv_node.shard_changes.census import Census
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
 from shardkv_node.shard_changes.sampler import Sampler

@@ -12,7 +12,7 @@ from shardkv.wire.appends import stamped, stand_in
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.rows.columns import make_version
 from shardkv_node.engine.tables.open_files import OpenFiles
-from shardkv_node.shard_changes.part_bounds import Census
+from shardkv_node.shard_changes.census import Census
 from shardkv_node.shard_changes.shard_reporter import ShardReporter
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store
