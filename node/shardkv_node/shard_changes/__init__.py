@@ -8,7 +8,6 @@
     change_task                     what all tasks share: progress, rate limit, fence, and the abort after an error; the
                                     task that splits or merges only copies
     replica_changes                 the tasks of a move, and of splits and merges with replicas
-    write_pace                      slows down writers that a split or merge does not gain on
     sweeper                         drops a tablet that is no longer listed, once other nodes confirm their copies
     truncations                     drops the rest of a range for FLUSHDB, while its request waits
     lost_shards                     keeps deletes after an accepted loss, and finds the saved rows that go under them

@@ -10,7 +10,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.split_merge.rewrite import FENCE_BYTES, ROUNDS_MAX
 from shardkv_node.engine.write_admission import PAUSE_S_MAX, Backpressure
 from shardkv_node.runtime.fence_limit import fence_limit_s
-from shardkv_node.shard_changes.write_pace import allowed_bytes_per_s
+from shardkv_node.shard_changes.change_task import allowed_bytes_per_s
 from tests.node.world import node_world
 
 ROOT = Path(__file__).parents[3]
