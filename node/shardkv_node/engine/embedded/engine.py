@@ -370,7 +370,7 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
 
 
 class LockWaiters:
-    """Any thread may call its methods."""
+    """The threads that wait for the locks of an engine; see `shardkv.locks.queues`. Any thread may call its methods."""
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()

@@ -234,7 +234,7 @@ def _prefix_of(span: Range) -> bytes:
 
 
 class RangeIndex:
-    """A set of ranges.
+    """A set of ranges, which finds those that contain a key.
 
     Every key of a range starts with the common prefix of its two ends. So the ranges are grouped by that prefix, and a
     search visits only the groups of the key's own prefixes.
