@@ -12,7 +12,7 @@ from shardkv_node.engine.tablets.tablet import Tablet
 
 PARTS_MAX = 1024
 KEY_BYTES_MAX = 512
-"""This and `PARTS_MAX` bound the answer. The start of a longer key divides as well."""
+"""`KEY_BYTES_MAX` and `PARTS_MAX` bound the answer. The start of a longer key divides as well."""
 POINTS_PER_PART = 64
 SAMPLED_ROWS = 256
 

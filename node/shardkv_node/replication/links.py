@@ -36,7 +36,7 @@ PIECE_BYTES = MIB
 PIECES_IN_FLIGHT = 4
 SILENCE_MS = 3_000
 RECONNECT_S = 0.1
-"""This and `SILENCE_MS` are short, because a shard with too few replicas waits for the new connection."""
+"""`RECONNECT_S` and `SILENCE_MS` are short, because a shard with too few replicas waits for the new connection."""
 
 _Done = Callable[[Replicated | None], None]
 
