@@ -32,7 +32,7 @@ THREADS_MAX = 32
 READ_BYTES = 256 * 1024
 """The system splits a larger piece into several reads."""
 SHARE = IN_FLIGHT_MAX // 4
-"""A large fetch waits for this much room, so that its reads overlap. No piece takes more, so others can pass it."""
+"""A large fetch waits for this many free slots, so that its reads overlap. No piece takes more: others can pass."""
 QUEUED_MAX = 4 * IN_FLIGHT_MAX
 """With this many fetches in the queue, further requests that need the disk stay in the waiting room."""
 POLL_S = 0.0003
@@ -51,7 +51,7 @@ class _Fetch:
     missing: list[MissingPiece] = field(default_factory=list)
     """The pieces that are under way."""
     reads: int = 0
-    """The room that it holds until they have all arrived, even if it is cancelled."""
+    """The slots that it holds until they have all arrived, even if it is cancelled."""
 
 
 class DiskFetcher:
@@ -59,7 +59,7 @@ class DiskFetcher:
 
     def __init__(self, files: OpenFiles) -> None:
         self._files = files
-        self._room = IN_FLIGHT_MAX
+        self._free_slots = IN_FLIGHT_MAX
         self._queue: OrderedDict[asyncio.Future[None], _Fetch] = OrderedDict()
         self.stage = Stage(DISK_STAGE, QUEUED_MAX, self._queue.__len__)
         self.pieces = 0
@@ -74,7 +74,7 @@ class DiskFetcher:
     @property
     def is_busy(self) -> bool:
         """Whether at least half of the reads that it allows are in flight."""
-        return self._room <= IN_FLIGHT_MAX // 2
+        return self._free_slots <= IN_FLIGHT_MAX // 2
 
     def fetch(self, pieces: Sequence[MissingPiece], *, is_counted: bool = True) -> asyncio.Future[None]:
         """Start to read these pieces. The future raises StorageError if one of them cannot be read.
@@ -97,23 +97,23 @@ class DiskFetcher:
     def _start_queued(self) -> None:
         while self._queue:
             fetch = next(iter(self._queue.values()))
-            if self._room < min(len(fetch.unstarted), SHARE):
+            if self._free_slots < min(len(fetch.unstarted), SHARE):
                 break
             del self._queue[fetch.done]
             self._start(fetch)
-        self._files.room = 0 if self._queue else max(0, self._room)
+        self._files.free_slots = 0 if self._queue else max(0, self._free_slots)
         self._files.ahead_credit = max(self._files.ahead_credit, AHEAD_PER_MISS)
         self.stage.note_room()
 
     def _start(self, fetch: _Fetch) -> None:
-        """Announce as many of its pieces as there is room for."""
+        """Announce as many of its pieces as there are slots for."""
         for piece in fetch.unstarted:
             piece.announce()
             fetch.missing.append(piece)
             fetch.reads += min(1 + piece.size // READ_BYTES, SHARE)
-            if fetch.reads >= self._room:
+            if fetch.reads >= self._free_slots:
                 break
-        self._room -= fetch.reads
+        self._free_slots -= fetch.reads
         del fetch.unstarted[: len(fetch.missing)]
         if len(fetch.missing) > 1:
             self._wait([fetch])
@@ -169,7 +169,7 @@ class DiskFetcher:
             if fetch.missing:
                 unfinished.append(fetch)
                 continue
-            self._room += fetch.reads
+            self._free_slots += fetch.reads
             fetch.reads = 0
             if fetch.done.done():
                 continue

@@ -148,7 +148,7 @@ async def test_gets_beyond_the_queue_of_the_disk_wait_in_the_node_until_their_de
         assert {(await node.client.reply()).code for _ in keys} == {"deadline_exceeded"}
         node.client.send(get(1000, keys[-1]))
         assert (await resume(node)).values == [ROWS[keys[-1]]]
-        await async_until(lambda: node.store.catalog.files.descriptors.room == IN_FLIGHT_MAX)
+        await async_until(lambda: node.store.catalog.files.descriptors.free_slots == IN_FLIGHT_MAX)
         assert node.disk.most_in_flight <= IN_FLIGHT_MAX
         assert len(node.disk.cached) <= IN_FLIGHT_MAX + 3, "the others were never read"
 
@@ -425,7 +425,7 @@ def test_a_real_file_tells_whether_a_read_would_wait(tmp_path, monkeypatch, cach
     assert file.is_absent(len(data) - 10, 8 << 20)
     assert FilePiece(file, 5000, 3000).is_loaded() and not FilePiece(file, len(data) - 10, 20).is_loaded()
     files = OpenFiles(OsVfs())
-    files.may_wait, files.room = False, 0  # so that reads ask first
+    files.may_wait, files.free_slots = False, 0  # so that reads ask first
     for _ in range(2):
         assert point_reads.read(files, str(path), 5000, 3000) == data[5000:8000]
         with pytest.raises(NotInMemory):

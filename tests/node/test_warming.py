@@ -1,4 +1,4 @@
-"""A large node loads its filters and sketches in the background, as far as its cache and its callers allow."""
+"""A large node loads its filters and packed indexes in the background, as far as its cache and its callers allow."""
 
 import asyncio
 import random
@@ -13,7 +13,7 @@ from tests.node.cold_disk import cold_node
 from tests.worlds.waiting import async_until
 
 ROWS = {b"%05d" % number: random.Random(number).randbytes(300) for number in range(5000)}
-"""Twenty partitions, whose filters and sketches take about 50 KB."""
+"""Twenty partitions, whose filters and packed indexes take about 50 KB."""
 
 
 def warmer_of(node, cache_bytes=80_000, requests=int):
@@ -33,7 +33,7 @@ async def warm(node, warmer):
 @pytest.mark.parametrize("is_compiled", [True, False])
 async def test_old_and_new_tables_are_warmed_without_blocking(tmp_path, monkeypatch, is_compiled):
     if not is_compiled:
-        monkeypatch.setattr(table_index, "sketch_of_body", lambda *_: None)
+        monkeypatch.setattr(table_index, "pack_body", lambda *_: None)
     async with cold_node(tmp_path, ROWS) as node:
         warmer = warmer_of(node)
         await warm(node, warmer)
@@ -41,7 +41,7 @@ async def test_old_and_new_tables_are_warmed_without_blocking(tmp_path, monkeypa
         node.write(dict.fromkeys([*ROWS][:300], b"new"))
         await node.flush()
         await warm(node, warmer)
-        assert len(slots_of(node)) > 20 and all(slot.filter and slot.sketch for slot in slots_of(node))
+        assert len(slots_of(node)) > 20 and all(slot.filter and slot.packed for slot in slots_of(node))
         assert node.disk.reads_on_loop == node.service.status()["disk_reads"] == 0
         assert node.disk.most_in_flight <= 2 * warming.STEP_PARTITIONS + 2
 
@@ -76,4 +76,4 @@ async def test_a_table_that_cannot_be_read_is_skipped(tmp_path):
     async with cold_node(tmp_path, ROWS) as node:
         node.disk.is_broken = True
         await warm(node, warmer_of(node))
-        assert not any(slot.sketch for slot in slots_of(node))
+        assert not any(slot.packed for slot in slots_of(node))

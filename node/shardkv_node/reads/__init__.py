@@ -2,7 +2,7 @@
 
     row_reads   builds the answer from the store
     cold_gets   fetches the rows of a READ that needs the disk
-    warming     loads the filters and sketches of a large store in the background
+    warming     loads the filters and packed indexes of a large store in the background
     index_lookups
                 adds the rows that the values of a page name
     read_watermarks

@@ -1,6 +1,7 @@
-"""`Warmer`: loads the filters and sketches of a large store in the background, after a start and for each new table.
+"""`Warmer`: loads the filters and packed indexes of a large store in the background, at start and for new tables.
 
-Otherwise each early read waits for its own: a page of a hash keyspace needs one sketch for every run of every shard.
+Otherwise each early read waits for its own: a page of a hash keyspace needs one packed index for every run of every
+shard.
 
 Invariants: no result depends on it. It loads nothing unless all of them fit into WARM_SHARE of the cache; in a smaller
 cache, the reads decide which ones stay.
@@ -63,7 +64,7 @@ class Warmer:
             while self._disk.fetcher.is_busy:
                 await asyncio.sleep(DISK_POLL_INTERVAL_S)
             started_at, slots = monotonic(), index.slots[first : first + STEP_PARTITIONS]
-            loads = [partial(load, slot) for slot in slots for load in (index.warm_filter, index.warm_sketch)]
+            loads = [partial(load, slot) for slot in slots for load in (index.warm_filter, index.warm_packed)]
             missed, pieces = self._attempt(loads)
             if pieces:
                 await self._disk.fetcher.fetch(pieces, is_counted=False)

@@ -48,7 +48,7 @@ def lookups(s, rows):
     """A row on the disk needs its block, and no other row of it."""
     if s.place in (MEMTABLE, CACHE):
         return Counter()
-    neighbors = ceil(rows / 10) if s.place == FULL_CACHE else 0  # a sketch may leave two blocks to search
+    neighbors = ceil(rows / 10) if s.place == FULL_CACHE else 0  # a packed index may leave two blocks to search
     return blocks(s, rows + neighbors) + Counter(decoded=rows)
 
 

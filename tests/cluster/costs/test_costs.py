@@ -32,7 +32,7 @@ NOTICED_BY = {
     "cache of rows": ("reading transaction", CACHE, "blocks"),
     "cache of blocks": ("prefix", CACHE, "blocks"),
     "cache of filters and indexes": ("batch", DISK, "indexes"),
-    "sketches": ("batch", FULL_CACHE, "indexes"),
+    "packed indexes": ("batch", FULL_CACHE, "indexes"),
     "places of scans": ("full scan", FULL_CACHE, "blocks"),
     "end of the read-ahead": ("prefix", DISK, "fetched"),
     "cursors of scans": ("prefix", CACHE, "batched"),

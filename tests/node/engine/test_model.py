@@ -21,7 +21,7 @@ from shardkv_node.engine.readable_store import ReadableStore, StoreSnapshot
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables import large_rows
-from shardkv_node.engine.tablets import cleared
+from shardkv_node.engine.tablets import empty_ranges
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import examples
 from tests.node.engine.crash_vfs import CrashVfs, keep_nothing, keep_some
@@ -207,7 +207,7 @@ class StoreMachine(RuleBasedStateMachine):
     ) -> None:
         low, high, found = start, stop, []
         while True:
-            with patch.object(cleared, "DEAD_ROWS_MIN", 1):
+            with patch.object(empty_ranges, "DEAD_ROWS_MIN", 1):
                 page = reads.scan_page([tablet], low, high, reverse=reverse, limit=limit, bytes_max=bytes_max)
             assert limit is None or len(page.keys) <= limit
             found += list(zip(page.keys, page.values, strict=True))

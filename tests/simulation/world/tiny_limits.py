@@ -33,7 +33,7 @@ CONSTANTS = {
     f"{ENGINE}.tables.row_cache": {"CACHED_KEYS": 8, "FORGOTTEN_KEYS": 8},
     f"{ENGINE}.tables.large_blocks": {"LARGE_BLOCK_BYTES": 300, "LEARNED_BYTES_MAX": 600},
     f"{ENGINE}.tablets.pages": {"REPEATED_BYTES_MAX": 200},
-    f"{ENGINE}.tablets.cleared": {"DEAD_ROWS_MIN": 2},
+    f"{ENGINE}.tablets.empty_ranges": {"DEAD_ROWS_MIN": 2},
     f"{ENGINE}.transfer.memtable_dump": {"SLICE_ROWS": 16, "SLICE_BYTES": 2000},
     f"{ENGINE}.write_admission": {"TOTAL_BYTES_MIN": 0},
     f"{ENGINE}.writes.history": {"CHANGE_ROW_BYTES": 200},

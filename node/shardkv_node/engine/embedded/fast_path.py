@@ -79,8 +79,8 @@ class FastPutPath:
             self._last_version = version
             self._credit = credit
             self._tablet.active.put_uncounted(key, value, version)
-            if self._tablet.cleared is not None:
-                self._tablet.cleared.written((key,))
+            if self._tablet.empty_ranges is not None:
+                self._tablet.empty_ranges.written((key,))
         except StorageError as error:
             raise self._health.poison(error) from error
         except BaseException as error:  # an interrupt: the put may be in the log but not applied
@@ -110,8 +110,8 @@ class FastPutPath:
 
     def apply(self, key: bytes, value: bytes, version: int) -> None:
         """Make a put visible that was logged and synced."""
-        if self._tablet.cleared is not None:
-            self._tablet.cleared.written((key,))
+        if self._tablet.empty_ranges is not None:
+            self._tablet.empty_ranges.written((key,))
         groups = self._store.groups
         groups.active_bytes += self._tablet.active.apply((key,), PUT, version, (value,))
         groups.applied += 1

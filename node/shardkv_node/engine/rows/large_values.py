@@ -25,7 +25,7 @@ def complete_values(
     *,
     reverse: bool,
     rows_max: int,
-    room_bytes: int,
+    bytes_left: int,
 ) -> int:
     """Read the values that the live rows of a round lack, as far as they fit into the page. Returns how many rows may
     be added to it. A page that cuts values only gets their sizes."""
@@ -41,10 +41,10 @@ def complete_values(
     counted = 0
     for place in sorted(by_place):
         value = by_place[place]
-        room_bytes -= (
+        bytes_left -= (
             sum(map(len, keys[counted : place + 1])) + sum(map(len, values[counted:place])) + value.value_bytes
         )
-        if room_bytes < 0 and (place or page.keys):
+        if bytes_left < 0 and (place or page.keys):
             return place
         values[place], counted = value.read(value.key, scan, reverse), place + 1
     return rows_max

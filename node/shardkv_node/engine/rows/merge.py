@@ -205,7 +205,7 @@ def merge_page(
     empty.
     """
     page, reverse, limit = options.new_page(), options.reverse, options.limit
-    room_bytes, rows, rounds, dropped_bytes = options.bytes_max, 0, 0, 0
+    bytes_left, rows, rounds, dropped_bytes = options.bytes_max, 0, 0, 0
     while True:
         reached = stop if reverse else start
         if gaps is not None and reached is not None and (skipped := gaps.skip(reached)) != reached:
@@ -216,7 +216,7 @@ def merge_page(
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(rows, missing)
         try:
-            parts, edge, large, unread = _read_round(tablets, shards, start, stop, rows, room_bytes, page, options)
+            parts, edge, large, unread = _read_round(tablets, shards, start, stop, rows, bytes_left, page, options)
             keys, values = _live_rows(parts, now_ms, keys_only=options.keys_only)
             _put_in_scan_order(keys, values, edge, reverse=reverse)
             if large is not None and large.dropped_bytes:
@@ -227,7 +227,7 @@ def merge_page(
                 dropped_bytes += UNREAD_ROW_BYTES * len(unread)
                 scan = None if options.is_short else (start, stop)
                 missing = complete_values(
-                    page, keys, values, unread, scan, reverse=reverse, rows_max=missing, room_bytes=room_bytes
+                    page, keys, values, unread, scan, reverse=reverse, rows_max=missing, bytes_left=bytes_left
                 )
         except NotInMemory:
             if rounds < ROUNDS_REPEATED_MAX:
@@ -239,7 +239,7 @@ def merge_page(
         page.examined += examined
         if examined > found and gaps is not None and not page.has_strays:
             gaps.passed(parts, page.keys, keys, edge if edge is not None else start if reverse else stop)
-        size = _add_fitting(page, keys, values, parts, missing, room_bytes)
+        size = _add_fitting(page, keys, values, parts, missing, bytes_left)
         if len(keys) < found:
             # If no row of this round fits, the page still ends after the last row of the previous rounds.
             page.frontier = _frontier_after(page.keys[-1], start, stop, reverse=reverse)
@@ -248,11 +248,11 @@ def merge_page(
             return page
         if not parts:
             page.examined += 1  # a table has only moved the edge, to the key of its next large value
-        room_bytes -= size
+        bytes_left -= size
         if options.keys_only or examined > found:
             dropped_bytes += max(0, _bytes_of(parts) - size)
         is_long = page.examined >= ROWS_EXAMINED_MAX or dropped_bytes >= DROPPED_BYTES_MAX
-        if len(page.keys) == limit or is_long or size > room_bytes:
+        if len(page.keys) == limit or is_long or size > bytes_left:
             # Another round would probably not fit: most of it would be read again for the next page.
             page.frontier = edge
             return page
@@ -261,19 +261,19 @@ def merge_page(
 
 
 def _add_fitting(
-    page: ScanPage, keys: list[bytes], values: list[bytes], parts: list[Part], rows_max: int, room_bytes: int
+    page: ScanPage, keys: list[bytes], values: list[bytes], parts: list[Part], rows_max: int, bytes_left: int
 ) -> int:
     """Cut the live rows of a round to what fits, and add them to the page. Returns their size before the cut to
-    `room_bytes`."""
+    `bytes_left`."""
     if len(keys) > rows_max:
         del keys[rows_max:], values[rows_max:]
     if values and len(values[0]) > SMALL_VALUE_BYTES:
         size = sum(map(len, keys)) + sum(map(len, values))
     else:
         size = len(b"".join(keys)) + len(b"".join(values))
-    if size > room_bytes:
+    if size > bytes_left:
         # A page always makes progress, even if its first row exceeds the limit.
-        fitting = max(_count_fitting(keys, values, room_bytes), 0 if page.keys else 1)
+        fitting = max(_count_fitting(keys, values, bytes_left), 0 if page.keys else 1)
         del keys[fitting:], values[fitting:]
     if page.keys:
         page.keys += keys
@@ -380,10 +380,10 @@ def _newest_numbers(keys: list[bytes], parts: list[Part], column: Callable[[Colu
     return list(map(newest.__getitem__, keys))
 
 
-def _count_fitting(keys: list[bytes], values: list[bytes], room_bytes: int) -> int:
+def _count_fitting(keys: list[bytes], values: list[bytes], bytes_left: int) -> int:
     """Return how many of the first rows fit in this many bytes. `values` may be empty: keys only."""
     sizes = map(add, map(len, keys), map(len, values), strict=False) if values else map(len, keys)
-    return bisect_right(list(accumulate(sizes)), room_bytes)
+    return bisect_right(list(accumulate(sizes)), bytes_left)
 
 
 def _frontier_after(edge: bytes, start: bytes, stop: bytes | None, *, reverse: bool) -> bytes | None:

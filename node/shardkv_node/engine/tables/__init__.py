@@ -6,7 +6,7 @@
     raw, parsed_rows              memory and rows, as the kernels handle them
     writer, output, merger        write one table; write all tables of a job; merge their rows
     block_reuse                   lets a compaction copy large blocks instead of compressing them again
-    reader, table_index, sketch, partition_directory
+    reader, table_index, packed_index, partition_directory
                                   `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones without a head
     read_ahead                    what scans fetch next

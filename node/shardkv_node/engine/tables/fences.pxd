@@ -25,11 +25,11 @@ cdef class Fences:
     cdef u64 checksum(self, Py_ssize_t block) noexcept
 
 @cython.locals(low=Py_ssize_t, high=Py_ssize_t)
-cdef Py_ssize_t sketched_block(bytes fences, bytes fence, int side) except -1
+cdef Py_ssize_t packed_block(bytes fences, bytes fence, int side) except -1
 cdef bytes fence_after(Text key, Py_ssize_t skipped, Py_ssize_t size)
 cdef void _write_fence(bytearray zeros, Py_ssize_t place, Text key, Py_ssize_t skipped, Py_ssize_t size) noexcept
 @cython.locals(total=u64)
 cdef u64 size_before(sizes, Py_ssize_t block) except? 0xFFFFFFFFFFFFFFFF
 cdef int _padded(Text key, Py_ssize_t place) noexcept
 @cython.locals(reader=BodyReader, count=Py_ssize_t, block=Py_ssize_t, size=Py_ssize_t, memory=bytes)
-cpdef sketch_fields(bytes body, bytes last_key, Py_ssize_t size_max)
+cpdef packed_fields(bytes body, bytes last_key, Py_ssize_t size_max)

@@ -1,4 +1,4 @@
-"""Searches the index of a partition for the block of a key, whole or as a sketch (sketch.py). A kernel."""
+"""Searches the index of a partition for the block of a key, whole or as a packed index (packed_index.py). A kernel."""
 
 from array import array
 
@@ -8,7 +8,7 @@ from shardkv_node.engine.tables.partition import BlockEntry, Partition
 
 
 def bisect(keys: list[bytes], key: raw.Text, side: int) -> int:
-    """As `bisect_left` if `side` is 0, and as `bisect_right` if it is 1."""
+    """Search like `bisect_left` if `side` is 0, and like `bisect_right` if it is 1."""
     low, high = 0, len(keys)
     while low < high:
         middle = (low + high) >> 1
@@ -39,7 +39,7 @@ class Fences:
         self.common = self.last_keys[0][: self.skipped]
         self.memory = raw.new_memory(3 * self.count)
         self.prefixes = raw.numbers_in(self.memory, 0, self.count)
-        """Of each last key: the 8 bytes after `common`."""
+        """The 8 bytes after `common` of each last key."""
         self.entries = raw.numbers_in(self.memory, self.count, 2 * self.count)
         """Two numbers for each block: its offset, and its size together with its checksum."""
         offsets, sizes, checksums = partition.offsets, partition.sizes, partition.checksums
@@ -72,7 +72,7 @@ class Fences:
         return self.entries[2 * block + 1] - (self.size(block) << 32)
 
 
-def sketched_block(fences: bytes, fence: bytes, side: int) -> int:
+def packed_block(fences: bytes, fence: bytes, side: int) -> int:
     """Return the first block that may have a key with this fence if `side` is 0, and the last one if it is 1."""
     each, wanted, size = raw.text_of(fences), raw.text_of(fence), len(fence)
     if not 0 < size <= len(fences):
@@ -107,9 +107,9 @@ def size_before(sizes: array[int], block: int) -> int:
     return total
 
 
-def sketched_blocks(fences: bytes, fence: bytes, sizes: array[int], offset: int) -> list[BlockEntry]:
+def packed_blocks(fences: bytes, fence: bytes, sizes: array[int], offset: int) -> list[BlockEntry]:
     """Return the blocks that may have a key with this fence. `offset`: that of the first block."""
-    blocks = range(sketched_block(fences, fence, 0), sketched_block(fences, fence, 1) + 1)
+    blocks = range(packed_block(fences, fence, 0), packed_block(fences, fence, 1) + 1)
     return [(offset + size_before(sizes, block), raw.item(sizes, block), None, 0) for block in blocks]
 
 
@@ -117,8 +117,8 @@ def _padded(key: raw.Text, place: int) -> int:
     return raw.byte_at(key, place) if place < raw.size_of(key) else 0
 
 
-def sketch_fields(body: bytes, last_key: bytes, size_max: int) -> tuple[bytes, int, bytes, int, array[int]] | None:
-    """Return the fields of the sketch of an undecoded partition block, or None if it is unusual. Raises `ValueError`.
+def packed_fields(body: bytes, last_key: bytes, size_max: int) -> tuple[bytes, int, bytes, int, array[int]] | None:
+    """Return the fields of the packed index of a raw partition block; None if it is unusual. Raises `ValueError`.
 
     `size_max`: the size of the longest fence.
     """

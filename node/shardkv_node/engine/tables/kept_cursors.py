@@ -33,7 +33,7 @@ class KeptCursors:
         self.take()
 
     @property
-    def room_bytes(self) -> int:
+    def bytes_left(self) -> int:
         """How much `keep` may get."""
         return self._positions.cursor_bytes_max - self._positions.cursor_bytes
 

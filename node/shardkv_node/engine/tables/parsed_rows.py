@@ -120,7 +120,7 @@ def parse_body(body: bytes) -> ParsedRows:
 
 
 def parse_bodies(bodies: Sequence[bytes]) -> ParsedRows:
-    """As `parse_body`, for consecutive bodies."""
+    """Parse the bodies of consecutive blocks into one run of rows."""
     kept, first = tuple(bodies), 0
     rows = ParsedRows()
     rows.allocate(sum([BodyReader(body).row_count() for body in kept]), kept)

@@ -31,7 +31,7 @@ _ONE = 1
 
 
 def is_absent(file: Any, offset: int, size: int) -> bool:
-    """As `CachedFile.is_absent`. Only the files of the operating system have the attributes that it looks for."""
+    """Answer `CachedFile.is_absent`. Only the files of the operating system have the attributes that this needs."""
     absent = -1
     has_cachestat = getattr(file, "has_cachestat", None)
     if has_cachestat is not None and file.no_wait_flag:
@@ -50,12 +50,12 @@ def is_cached(file: Any, offset: int, size: int) -> bool:
 
 
 def read(files: OpenFiles, path: str, offset: int, size: int) -> bytes:
-    """As `OpenFiles.read`."""
+    """Read a piece of a file, with the results and errors of `OpenFiles.read`."""
     file: Any = files.opened.get(path)
     descriptor = getattr(file, "descriptor", -1)
     if descriptor >= 0:
         flags = 0 if files.may_wait else file.no_wait_flag
-        if flags and not files.room and is_absent(file, offset, size):
+        if flags and not files.free_slots and is_absent(file, offset, size):
             raise files.miss(file, offset, size)
         data = system_calls.pread(descriptor, offset, size, flags)
         if data is not None and len(data) == size:

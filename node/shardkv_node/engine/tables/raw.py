@@ -85,7 +85,7 @@ def texts_in(memory: bytes, word: int, count: int) -> list[Text]:
 
 
 def numbers_in(memory: bytes, word: int, count: int) -> list[int]:
-    """As `texts_in`, for unsigned numbers of 64 bits."""
+    """Return an array of unsigned numbers of 64 bits that starts at this word of the memory."""
     return [0] * count
 
 

@@ -28,11 +28,11 @@ from shardkv_node.engine.tables.block import (
 from shardkv_node.engine.tables.block_cache import BlockCache, body_charge
 from shardkv_node.engine.tables.large_blocks import LARGE_BLOCK_BYTES, LEARNED_BYTES_MAX, TooManyLargeBlocks
 from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
+from shardkv_node.engine.tables.packed_index import PackedIndex
 from shardkv_node.engine.tables.partition import Partition
-from shardkv_node.engine.tables.read_ahead import Course, ReadAhead
+from shardkv_node.engine.tables.read_ahead import ReadAhead, ScanHints
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, ROWS_DECODED
 from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows
-from shardkv_node.engine.tables.sketch import Sketch
 
 CACHED_BODY_BYTES_MAX = 256 * 1024
 """A larger body would evict too many others."""
@@ -80,7 +80,7 @@ class ScanBlocks:
     def open_bytes_max(self) -> int:
         return sys.maxsize if self.cache is None else self.cache.large_blocks.open_bytes_max
 
-    def body(self, index: Partition | Sketch, block: int, offset: int, course: Course) -> bytes:
+    def body(self, index: Partition | PackedIndex, block: int, offset: int, hints: ScanHints) -> bytes:
         """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`, `TooManyLargeBlocks`.
 
         A full cache keeps it if short scans read it repeatedly. It then also stays among the `ScanPositionCache`, since
@@ -97,28 +97,28 @@ class ScanBlocks:
         if cache.large_blocks.learned_bytes >= LEARNED_BYTES_MAX:
             self.pause_if_due()
         body = self._open(index, block, offset)
-        is_short = not course.window_bytes
+        is_short = not hints.window_bytes
         if not is_short:
-            self.ahead.passed(index, offset, offset + index.sizes[block], course)
+            self.ahead.passed(index, offset, offset + index.sizes[block], hints)
         if len(body) >= LARGE_BLOCK_BYTES:
             self.learn(offset, body)
             if len(body) > CACHED_BODY_BYTES_MAX:
-                if course.large_bytes >= cache.large_blocks.open_bytes_max:
+                if hints.large_bytes >= cache.large_blocks.open_bytes_max:
                     raise TooManyLargeBlocks
-                course.large_bytes += len(body)
+                hints.large_bytes += len(body)
                 return body
-        self._keep(cache, key, body, course)
+        self._keep(cache, key, body, hints)
         return body
 
-    def _keep(self, cache: BlockCache, key: int, body: bytes, course: Course) -> None:
-        has_room, is_short = cache.has_room(), not course.window_bytes
+    def _keep(self, cache: BlockCache, key: int, body: bytes, hints: ScanHints) -> None:
+        has_room, is_short = cache.has_room(), not hints.window_bytes
         is_admitted = has_room or cache.admits(key, again=is_short)
         if is_admitted:
             cache.put(key, body, body_charge(len(body)))
-        if not has_room and (is_admitted or not is_short or course.continues):
+        if not has_room and (is_admitted or not is_short or hints.continues):
             cache.positions.keep(key, body, body_charge(len(body)))
 
-    def large_value(self, partition: Partition, block: int, course: Course) -> bytes:
+    def large_value(self, partition: Partition, block: int, hints: ScanHints) -> bytes:
         """Return the value of a large row. Raises `Corruption`, `NotInMemory`."""
         cache, offset = self.cache, partition.offsets[block]
         key, end = self.body_base + offset, offset + partition.sizes[block]
@@ -127,12 +127,12 @@ class ScanBlocks:
             try:
                 body = self._open(partition, block, offset)
             except NotInMemory as miss:
-                miss.pieces = [self.ahead.piece(partition, offset, end, course)]
+                miss.pieces = [self.ahead.piece(partition, offset, end, hints)]
                 raise
-            if course.window_bytes:
-                self.ahead.passed(partition, offset, end, course)
+            if hints.window_bytes:
+                self.ahead.passed(partition, offset, end, hints)
             if cache is not None and len(body) <= CACHED_BODY_BYTES_MAX:
-                self._keep(cache, key, body, course)
+                self._keep(cache, key, body, hints)
         return self.decode([body], offset).values[-1]
 
     def absent_piece(self, offset: int, size: int) -> FilePiece | None:
@@ -141,17 +141,17 @@ class ScanBlocks:
         None also while the disk has room, since `body` then starts the read.
         """
         files, cache, key = self._files, self.cache, self.body_base + offset
-        if files.room or files.may_wait or cache is None or key in cache.blocks or cache.positions.get(key):
+        if files.free_slots or files.may_wait or cache is None or key in cache.blocks or cache.positions.get(key):
             return None
         file = files.get(self._path)
         return files.missing_piece(file, offset, size) if point_reads.is_absent(file, offset, size) else None
 
     def piece(
-        self, index: Partition | Sketch, block: int, offset: int, course: Course, rows: int, bytes_max: int
+        self, index: Partition | PackedIndex, block: int, offset: int, hints: ScanHints, rows: int, bytes_max: int
     ) -> FilePiece:
         """Return what to fetch from the disk for a block. A short scan needs `rows` more, of at most `bytes_max`."""
         ahead_bytes = min(int(rows * self._stored_row_bytes), bytes_max)
-        return self.ahead.piece(index, offset, offset + index.sizes[block], course, ahead_bytes)
+        return self.ahead.piece(index, offset, offset + index.sizes[block], hints, ahead_bytes)
 
     def malformed(self, offset: int, error: Exception) -> Corruption:
         """Return the error for a block whose checksum is correct, but whose body is not one."""
@@ -209,9 +209,9 @@ class ScanBlocks:
     def _keys_of(self, offset: int) -> list[bytes] | None:
         return None if self.cache is None else self.cache.large_blocks.keys.get(self._cache_base + offset)
 
-    def _open(self, index: Partition | Sketch, block: int, offset: int) -> bytes:
+    def _open(self, index: Partition | PackedIndex, block: int, offset: int) -> bytes:
         size = index.sizes[block]
-        if isinstance(index, Sketch):
+        if isinstance(index, PackedIndex):
             return self.read(offset, size, None)
         if index.checksums is not None:
             return self.read(offset, size, index.checksums[block])

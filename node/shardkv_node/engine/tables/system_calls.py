@@ -16,5 +16,5 @@ def count_cached(descriptor: int, offset: int, size: int, flags: int) -> int:
 
 
 def lacks_pages(descriptor: int, offset: int, size: int, by_cachestat: int) -> int:
-    """As `no_wait.is_absent`. -1: ask."""
+    """Return whether the page cache lacks this piece, like `no_wait.is_absent`. -1: ask."""
     return -1

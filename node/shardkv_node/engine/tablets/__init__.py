@@ -4,7 +4,7 @@
     read_view, gets  what a get reads, and how; any thread may use them
     pages            a page of a scan over several tablets
     scans, cursors   fill a page row by row
-    cleared          ranges without live rows, which scans skip
+    empty_ranges     ranges without live rows, which scans skip
     size, dead_rows  estimates of its size, and of the space that a merge would free
     live_rows        an estimate of its size without dead rows
 

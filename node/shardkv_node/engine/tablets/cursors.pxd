@@ -42,20 +42,20 @@ cdef class TablesCursor(ScanCursor):
 
     cdef bint seek(self, bytes edge) except -1
     cdef bint skip_to(self, bytes edge) except -1
-    cdef bint open(self, course, bint is_short) except -1
+    cdef bint open(self, hints, bint is_short) except -1
     cdef int find_block(self, bint is_short) except -1
     cdef int find_partition(self, table, Text key, bint is_short) except -1
     @cython.locals(common=bytes)
-    cdef Py_ssize_t sketched_block(self, Text key) except -1
+    cdef Py_ssize_t packed_block(self, Text key) except -1
     cdef absent_piece(self, bint is_short)
-    cdef int load(self, course, bint is_short) except -1
+    cdef int load(self, hints, bint is_short) except -1
     @cython.locals(size=Py_ssize_t)
     cdef Py_ssize_t charge(self) except -1
     cdef bint advance(self) except -1
     cdef bint settle(self) except -1
     cdef bint leave_block(self) except -1
     @cython.locals(edge=bytes)
-    cdef bint leave_sketched(self) except -1
+    cdef bint leave_packed(self) except -1
     cdef bint read(self) except -1
 
 cdef u64 PUT_EXPIRING

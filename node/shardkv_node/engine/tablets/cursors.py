@@ -15,7 +15,7 @@ from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, EXPIRING_HEADE
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.tables import fences, parsed_rows, raw
 from shardkv_node.engine.tables.open_files import FilePiece
-from shardkv_node.engine.tables.read_ahead import Course
+from shardkv_node.engine.tables.read_ahead import ScanHints
 from shardkv_node.engine.tables.read_counts import ROWS_DECODED
 from shardkv_node.engine.tables.sorted_run import SortedRun
 
@@ -24,7 +24,7 @@ _BODY_BYTES = 150
 """Beyond its length."""
 _PARSED_ROW_BYTES = 56
 _DECODED_ENTRY_BYTES = 88
-"""As in `index_charge`."""
+"""Memory of a decoded entry of an index, as `index_charge` counts it."""
 
 
 def _is_below(one: bytes, two: bytes) -> bool:
@@ -35,7 +35,7 @@ class ScanCursor:
     """A place in the rows of [start, stop) of one source. Methods that move it return False at its end."""
 
     key: raw.Text
-    """That of its row. While it is not open, an edge that no row is before."""
+    """The key of the current row. While the cursor is not open, an edge that no row is before."""
     held: Any
     """What `key` points into."""
     is_open: bool
@@ -116,7 +116,7 @@ class TablesCursor(ScanCursor):
     """In a `SortedRun`. While it is open, `held` is `body`."""
 
     rows: parsed_rows.ParsedRows
-    """Those of `body`."""
+    """The rows of `body`."""
     partition_ends: list[bytes]
     number: int
     block: int
@@ -127,18 +127,18 @@ class TablesCursor(ScanCursor):
         self.blocks: Any = None
         """The last table that it has opened, and its `ScanBlocks`."""
         self.index: Any = None
-        """That of partition `number` there: a `Partition` or a `Sketch`."""
+        """The index of partition `number` there: a `Partition` or a `PackedIndex`."""
         self.block_ends: list[bytes] | None = None
-        """None with a sketch."""
+        """None with a packed index."""
         self.large: dict[int, Any] | None = None
         """The heads in that partition, if it has any."""
         self.unread_bytes = 0
         self.offset: int | None = None
-        """That of `block`."""
+        """The offset of `block`."""
         self.found_edge: bytes | None = None
         """For which it has found `block`. The next attempt usually starts there again."""
         self.next_block = -1
-        """Set by `leave_block`, since a sketch cannot tell by the edge alone."""
+        """Set by `leave_block`, since a packed index cannot tell by the edge alone."""
         self.body: bytes | None = None
         self.body_blocks: Any = None
         self.body_offset: int | None = None
@@ -167,7 +167,7 @@ class TablesCursor(ScanCursor):
         clip = self.lows[self.table] if self.reverse else self.highs[self.table]
         return self.seek(clip if (_is_below(edge, clip) if self.reverse else _is_below(clip, edge)) else edge)
 
-    def open(self, course: Course, is_short: bool) -> bool:
+    def open(self, hints: ScanHints, is_short: bool) -> bool:
         """Open the block at its edge, or else move the edge on."""
         self.find_block(is_short)
         if self.block_ends is not None and self.blocks.has_large:
@@ -175,7 +175,7 @@ class TablesCursor(ScanCursor):
             if edge != self.held:
                 return self.leave_block() if edge is None else self.skip_to(edge)
         if self.body is None or self.body_blocks is not self.blocks or self.body_offset != self.offset:
-            self.load(course, is_short)
+            self.load(hints, is_short)
         self.row = self.rows.count_below(self.key) - self.reverse
         return self.settle()
 
@@ -188,7 +188,7 @@ class TablesCursor(ScanCursor):
                 key = raw.part(key, 0, size - 1)  # the highest key below the edge
             self.find_partition(table, key, is_short)
             if self.block_ends is None:
-                self.block = self.next_block if self.next_block >= 0 else self.sketched_block(key)
+                self.block = self.next_block if self.next_block >= 0 else self.packed_block(key)
                 self.offset = self.index.offset + fences.size_before(self.index.sizes, self.block)
             else:
                 self.block = min(fences.bisect(self.block_ends, key, 0), len(self.block_ends) - 1)
@@ -207,37 +207,37 @@ class TablesCursor(ScanCursor):
             index = slot.index
             if index is not None:
                 self.block_ends = index.last_keys
-            elif self.blocks.has_large or slot.has_large:  # a sketch has neither whole keys nor heads
+            elif self.blocks.has_large or slot.has_large:  # a packed index has neither whole keys nor heads
                 index = table.index.partition(number)
                 self.block_ends = index.last_keys
-            elif (index := slot.sketch) is not None:
+            elif (index := slot.packed) is not None:
                 self.block_ends = None
             else:
                 index = table.index.for_scan(number, is_short=is_short)
                 self.block_ends = getattr(index, "last_keys", None)
             self.index, self.large = index, index.large if slot.has_large else None
 
-    def sketched_block(self, key: raw.Text) -> int:
+    def packed_block(self, key: raw.Text) -> int:
         """Return the first block that may have the key; in reverse, the last one."""
-        sketch = self.index
-        if sketch.sections is not None:
-            return fences.sketched_block(sketch.fences, sketch.fence_of(raw.bytes_of(key)), self.reverse)
-        common = sketch.common
+        packed = self.index
+        if packed.sections is not None:
+            return fences.packed_block(packed.fences, packed.fence_of(raw.bytes_of(key)), self.reverse)
+        common = packed.common
         order = raw.compare(raw.part(key, 0, min(raw.size_of(key), len(common))), raw.text_of(common))
         if order:
-            return 0 if order < 0 else len(sketch.sizes) - 1
-        fence = fences.fence_after(key, len(common), sketch.fence_bytes)
-        return fences.sketched_block(sketch.fences, fence, self.reverse)
+            return 0 if order < 0 else len(packed.sizes) - 1
+        fence = fences.fence_after(key, len(common), packed.fence_bytes)
+        return fences.packed_block(packed.fences, fence, self.reverse)
 
     def absent_piece(self, is_short: bool) -> FilePiece | None:
-        """As `ScanBlocks.absent_piece`, for the block at its edge."""
+        """Return `ScanBlocks.absent_piece` for the block at the cursor's edge."""
         self.find_block(is_short)
         if self.body is not None or self.blocks.has_large or (self.large is not None and self.block in self.large):
             return None
         piece: FilePiece | None = self.blocks.absent_piece(self.offset, self.index.sizes[self.block])
         return piece
 
-    def load(self, course: Course, is_short: bool) -> None:
+    def load(self, hints: ScanHints, is_short: bool) -> None:
         large = None if self.large is None else self.large.get(self.block)
         body = None if self.passed is None else self.passed.get((self.blocks, self.offset))
         if body is None and large is not None:
@@ -252,7 +252,7 @@ class TablesCursor(ScanCursor):
                 except KeyError:  # another thread evicted it
                     pass
         if body is None:
-            body = self.blocks.body(self.index, self.block, self.offset, course)
+            body = self.blocks.body(self.index, self.block, self.offset, hints)
         if is_short and self.body is not None and not self.body_blocks.has_large:
             if self.passed is None:
                 self.passed = {}
@@ -276,7 +276,7 @@ class TablesCursor(ScanCursor):
         if self.index is not None:
             slot = self.indexed.index.slots[self.number]
             if self.block_ends is None:
-                size += 0 if slot.sketch is self.index else self.index.charge
+                size += 0 if slot.packed is self.index else self.index.charge
             elif slot.index is not self.index:
                 size += self.index.raw_bytes + _DECODED_ENTRY_BYTES * len(self.block_ends)
         return size
@@ -297,7 +297,7 @@ class TablesCursor(ScanCursor):
     def leave_block(self) -> bool:
         if self.block_ends is None:
             if self.block > 0 if self.reverse else self.block + 1 < len(self.index.sizes):
-                return self.leave_sketched()
+                return self.leave_packed()
             if not self.reverse:
                 return self.skip_to(self.partition_ends[self.number] + b"\0")
         elif not self.reverse:
@@ -308,8 +308,8 @@ class TablesCursor(ScanCursor):
             return self.skip_to(self.partition_ends[self.number - 1] + b"\0")
         return self.seek(self.lows[self.table])
 
-    def leave_sketched(self) -> bool:
-        """Go to the next block of the partition. A sketch has no whole keys, so the edge comes from the last row."""
+    def leave_packed(self) -> bool:
+        """Go to the partition's next block. A packed index has no whole keys, so the last row gives the edge."""
         edge = raw.bytes_of(self.key)
         if self.reverse:
             edge = self.index.edge_below(self.block, edge)

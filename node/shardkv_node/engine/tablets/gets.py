@@ -94,7 +94,7 @@ def stored(tablet: Tablet, view: ReadView, key: bytes) -> bytes | None:
 
 
 def stored_head(tablet: Tablet, view: ReadView, key: bytes) -> Any:
-    """As `stored`, but return a `LargeRow` instead of reading its block."""
+    """Look up a key like `stored`, but return a `LargeRow` instead of reading its block."""
     return _cached_or_found(tablet, view, view.cached, view.counts, key, needs_value=False)
 
 
@@ -117,7 +117,7 @@ def _cached_or_found(
 
 
 def _is_worth_caching(caches: Any, key: bytes, size: int) -> bool:
-    """Spares the call of `RowCache.hold` if that would only note the key in `Recent`."""
+    """Spares the call of `RowCache.hold` if that would only note the key in `AdmissionFilter`."""
     used_bytes, bytes_max = caches.used_bytes, caches.bytes_max
     if used_bytes + size + ROW_OVERHEAD_BYTES <= bytes_max:
         return True
@@ -130,7 +130,7 @@ def _is_worth_caching(caches: Any, key: bytes, size: int) -> bool:
 
 
 def _value_of(cell: bytes, tablet: Tablet, clock: Callable[[], int] | None, may_share: bool) -> Any:
-    """As `cell_value`. `clock`: None for that of the tablet."""
+    """Return the value of a cell, like `cell_value`. `clock`: None for that of the tablet."""
     text, start = raw.text_of(cell), CELL_HEADER_BYTES
     kind = cell[0]
     if kind == PUT_EXPIRING and len(cell) >= EXPIRING_HEADER_BYTES:

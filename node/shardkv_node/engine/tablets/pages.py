@@ -11,9 +11,9 @@ from shardkv.topology.documents import ShardDocument
 from shardkv_node.engine.rows.merge import DROPPED_BYTES_MAX, FETCHED_BYTES_MAX, ROWS_EXAMINED_MAX, merge_page
 from shardkv_node.engine.rows.source import PageOptions, RangeSource, ScanPage
 from shardkv_node.engine.tables.large_blocks import TooManyLargeBlocks
-from shardkv_node.engine.tables.read_ahead import Course, window_for
+from shardkv_node.engine.tables.read_ahead import ScanHints, window_for
 from shardkv_node.engine.tables.sorted_run import SortedRun
-from shardkv_node.engine.tablets.cleared import ClearedGaps
+from shardkv_node.engine.tablets.empty_ranges import PageGaps
 from shardkv_node.engine.tablets.scans import PageMerge
 from shardkv_node.engine.tablets.tablet import Tablet
 
@@ -26,13 +26,13 @@ LARGE_ROW_BYTES = 8 * 1024
 
 
 class MergeRules(msgspec.Struct, gc=False):
-    """The limits of a `PageMerge`, and the course of its scan."""
+    """The limits of a `PageMerge`, and the hints of its scan."""
 
     rows_examined_max: int
     dropped_bytes_max: int
     repeated_bytes_max: int
     fetched_bytes_max: int
-    course: Course
+    hints: ScanHints
 
 
 def read_page(
@@ -50,20 +50,20 @@ def read_page(
     if only is not None and (isinstance(only.start, bytes) or owns_tag(only, start, stop)):
         (start, stop), shards = clip(only, start, stop), ()
     sources = [tablet.sources() for tablet in tablets]
-    gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
+    gaps = PageGaps(tablets, start, stop, reverse=options.reverse)
     # A long page of one tablet is faster in batches: it needs many consecutive blocks of the same table.
     is_batched = len(tablets) == 1 and not options.is_short and _row_bytes(sources[0]) <= LARGE_ROW_BYTES
     if is_batched:
         return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
     page = options.new_page()
     window_bytes = 0 if options.is_short else window_for(options.bytes_max / max(1, len(tablets)))
-    course = Course(start if options.reverse else stop, options.reverse, window_bytes)
-    course.continues = bool(sources) and (options.limit or 0) * _row_bytes(sources[0]) > options.bytes_max
-    rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX, course)
+    hints = ScanHints(start if options.reverse else stop, options.reverse, window_bytes)
+    hints.continues = bool(sources) and (options.limit or 0) * _row_bytes(sources[0]) > options.bytes_max
+    rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX, hints)
     try:
         PageMerge(page, start, stop, options, now_ms, gaps, rules).fill(sources, shards)
     except TooManyLargeBlocks:
-        gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
+        gaps = PageGaps(tablets, start, stop, reverse=options.reverse)
     else:
         return page
     return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)

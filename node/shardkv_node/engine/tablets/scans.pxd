@@ -19,11 +19,11 @@ cdef Py_ssize_t _row_bytes(ScanCursor cursor) except -1
 
 @cython.final
 cdef class PageMerge:
-    cdef object page, rules, now_ms, gaps, course, keeper
+    cdef object page, rules, now_ms, gaps, hints, keeper
     cdef list heap, keys, values, expiries, versions
     cdef bytes start, stop, frontier, passed
     cdef bint reverse, is_short, has_strays, has_time, needs_values
-    cdef Py_ssize_t tablets, limit, room_bytes, examined, examined_max, examined_bytes, dropped_bytes, dropped_max
+    cdef Py_ssize_t tablets, limit, bytes_left, examined, examined_max, examined_bytes, dropped_bytes, dropped_max
     cdef Py_ssize_t dead_keys, dead_rows
     cdef u64 time_ms
 
@@ -41,10 +41,10 @@ cdef class PageMerge:
     cdef bytes large_value(self, TablesCursor cursor)
     cdef bint ends_at_miss(self, TablesCursor cursor, miss) except -1
     cdef large_piece(self, TablesCursor cursor)
-    @cython.locals(cursor=ScanCursor, closed=TablesCursor, room_bytes=Py_ssize_t, row_bytes=Py_ssize_t)
+    @cython.locals(cursor=ScanCursor, closed=TablesCursor, bytes_left=Py_ssize_t, row_bytes=Py_ssize_t)
     cdef list missing_pieces(self, TablesCursor first, list pieces)
     cdef list with_next_rows(self, TablesCursor cursor, list pieces)
-    @cython.locals(cursor=TablesCursor, room_bytes=Py_ssize_t, size=Py_ssize_t)
+    @cython.locals(cursor=TablesCursor, bytes_left=Py_ssize_t, size=Py_ssize_t)
     cdef int keep(self, keeper, list every_cursor, bint is_repeated) except -1
     @cython.locals(key=bytes, size=Py_ssize_t, kept=Py_ssize_t, is_dead=bint)
     cdef bint take(self, ScanCursor cursor) except -1

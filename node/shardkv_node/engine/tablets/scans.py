@@ -25,7 +25,7 @@ from shardkv_node.engine.tables import raw
 from shardkv_node.engine.tablets import cursors
 
 if TYPE_CHECKING:
-    from shardkv_node.engine.tablets.cleared import ClearedGaps
+    from shardkv_node.engine.tablets.empty_ranges import PageGaps
     from shardkv_node.engine.tablets.pages import MergeRules
 
 _TAG_START = ord("{")
@@ -76,14 +76,14 @@ class PageMerge:
         stop: bytes | None,
         options: PageOptions,
         now_ms: Callable[[], int],
-        gaps: ClearedGaps | None,
+        gaps: PageGaps | None,
         rules: MergeRules,
     ) -> None:
         self.page, self.rules, self.now_ms, self.gaps, self.keeper = page, rules, now_ms, gaps, options.cursors
         self.start, self.stop, self.reverse = start, stop, options.reverse
         self.examined_max, self.dropped_max = rules.rows_examined_max, rules.dropped_bytes_max
         self.limit = self.examined_max if options.limit is None else min(options.limit, self.examined_max)
-        self.room_bytes, self.course, self.is_short = options.bytes_max, rules.course, not rules.course.window_bytes
+        self.bytes_left, self.hints, self.is_short = options.bytes_max, rules.hints, not rules.hints.window_bytes
         self.keys, self.values = page.keys, None if options.keys_only else page.values
         self.expiries, self.versions = page.expiries, page.versions
         self.needs_values = not (options.keys_only or options.cuts_values)
@@ -159,7 +159,7 @@ class PageMerge:
         self.note_dead(None)
 
     def is_spent(self) -> bool:
-        is_full = self.room_bytes <= 0 and len(self.keys) > 0
+        is_full = self.bytes_left <= 0 and len(self.keys) > 0
         return is_full or self.examined >= self.examined_max or self.dropped_bytes >= self.dropped_max
 
     def can_end_at(self, cursor: cursors.ScanCursor) -> bool:
@@ -169,7 +169,7 @@ class PageMerge:
     def open(self, cursor: cursors.TablesCursor) -> bool:
         """Open the first cursor. Returns False if the page ends there, because it needs the disk."""
         try:
-            has_more = cursor.open(self.course, self.is_short)
+            has_more = cursor.open(self.hints, self.is_short)
         except NotInMemory as miss:
             if self.ends_at_miss(cursor, miss):
                 return False
@@ -180,7 +180,7 @@ class PageMerge:
     def large_value(self, cursor: cursors.TablesCursor) -> bytes | None:
         """Read the value of the first cursor. Returns None if the page ends there, because it needs the disk."""
         try:
-            value: bytes = cursor.blocks.large_value(cursor.index, cursor.block, self.course)
+            value: bytes = cursor.blocks.large_value(cursor.index, cursor.block, self.hints)
         except NotInMemory as miss:
             if self.ends_at_miss(cursor, miss):
                 return None
@@ -201,11 +201,11 @@ class PageMerge:
         The merge continues without the cursors that miss, and takes no rows. Its heap is useless afterward.
         """
         found = self.with_next_rows(first, pieces)
-        room_bytes, row_bytes = self.rules.fetched_bytes_max - found[0].size, self.rules.repeated_bytes_max
+        bytes_left, row_bytes = self.rules.fetched_bytes_max - found[0].size, self.rules.repeated_bytes_max
         rows = self.limit + self.examined - 2 * len(self.keys)  # as many dead ones may follow
         is_cold = True  # the last cursor has missed, so the next one probably will
         self.moved(has_more=False)
-        while self.heap and room_bytes > 0 and row_bytes > 0 and rows > 0:
+        while self.heap and bytes_left > 0 and row_bytes > 0 and rows > 0:
             cursor = self.heap[0]
             if cursor.is_open:
                 rows -= 1
@@ -218,7 +218,7 @@ class PageMerge:
             try:
                 piece = closed.absent_piece(self.is_short) if is_cold else None
                 if piece is None:
-                    self.moved(closed.open(self.course, self.is_short))
+                    self.moved(closed.open(self.hints, self.is_short))
                     is_cold = False
                     continue
                 pieces = [piece]
@@ -227,13 +227,13 @@ class PageMerge:
                 if not pieces:
                     break
             found += self.with_next_rows(closed, pieces)
-            room_bytes -= found[-1].size
+            bytes_left -= found[-1].size
             is_cold = True
             self.moved(has_more=False)
         return found
 
     def large_piece(self, cursor: cursors.TablesCursor) -> Any:
-        return cursor.blocks.piece(cursor.index, cursor.block, cursor.offset, self.course, 0, 0)
+        return cursor.blocks.piece(cursor.index, cursor.block, cursor.offset, self.hints, 0, 0)
 
     def with_next_rows(self, cursor: cursors.TablesCursor, pieces: list[Any]) -> list[Any]:
         """Extend the piece that a cursor lacks by the rows that it will probably need next."""
@@ -241,12 +241,12 @@ class PageMerge:
         if cursor.offset is None or (self.is_short and not rows):  # None: it lacks an index
             return pieces
         bytes_max = self.rules.repeated_bytes_max
-        return [cursor.blocks.piece(cursor.index, cursor.block, cursor.offset, self.course, rows, bytes_max)]
+        return [cursor.blocks.piece(cursor.index, cursor.block, cursor.offset, self.hints, rows, bytes_max)]
 
     def keep(self, keeper: CursorKeeper, every_cursor: list[Any], is_repeated: bool) -> None:
         """Keep the cursors of runs that fit. Those with a large value would leave no room for the others."""
         kept: dict[RangeSource, Any] = {}
-        room_bytes, size = keeper.room_bytes, 0
+        bytes_left, size = keeper.bytes_left, 0
         for each in every_cursor:
             if not isinstance(each, cursors.TablesCursor):
                 continue
@@ -257,7 +257,7 @@ class PageMerge:
                 cursor.passed = None
             cursor.held, cursor.is_open = None, False
             charge = cursor.charge()
-            if size + charge <= room_bytes:
+            if size + charge <= bytes_left:
                 kept[cursor.run] = cursor
                 size += charge
         keeper.keep(kept, size)
@@ -278,15 +278,15 @@ class PageMerge:
             self.passed, is_dead = key, True
         elif cursor.unread_bytes and self.needs_values:
             size = kept = len(key) + cursor.unread_bytes
-            if (kept > self.room_bytes and self.keys) or (value := self.large_value(self.heap[0])) is None:
+            if (kept > self.bytes_left and self.keys) or (value := self.large_value(self.heap[0])) is None:
                 return False
             self.append(key, cursor, value)
         else:
             kept = len(key) if self.values is None else len(key) + raw.size_of(cursor.value)
-            if kept > self.room_bytes and self.keys:
+            if kept > self.bytes_left and self.keys:
                 return False
             self.append(key, cursor, None)
-        self.room_bytes -= kept
+        self.bytes_left -= kept
         self.count(size, size - kept)
         self.moved(cursor.advance())
         if is_dead:

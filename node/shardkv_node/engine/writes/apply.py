@@ -26,8 +26,8 @@ def apply_rows(rows: RowsEntry, tablets: Mapping[int, Tablet]) -> int:
     if isinstance(numbers, int):
         tablet = tablets[numbers]
         tablet.last_version = newest
-        if tablet.cleared is not None:
-            tablet.cleared.written(keys)
+        if tablet.empty_ranges is not None:
+            tablet.empty_ranges.written(keys)
         if tablet.changed is not None:
             tablet.changed.update(keys)
         return tablet.active.apply(keys, rows.kinds, versions, rows.values, rows.expiries)
@@ -40,8 +40,8 @@ def apply_rows(rows: RowsEntry, tablets: Mapping[int, Tablet]) -> int:
     for number in memtables:
         tablet = tablets[number]
         tablet.last_version = newest
-        if tablet.cleared is not None:  # without the keys of other tablets: write ids would shrink the ranges
-            tablet.cleared.written(list(compress(keys, map(number.__eq__, numbers))))
+        if tablet.empty_ranges is not None:  # without the keys of other tablets: write ids would shrink the ranges
+            tablet.empty_ranges.written(list(compress(keys, map(number.__eq__, numbers))))
         if tablet.changed is not None:
             tablet.changed.update(compress(keys, map(number.__eq__, numbers)))
     return taken

@@ -11,11 +11,11 @@ from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
+from shardkv_node.engine.tables.packed_index import pack_body, pack_index
 from shardkv_node.engine.tables.partition_directory import PartitionDirectory
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, BYTES_READ
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
-from shardkv_node.engine.tables.sketch import sketch_of, sketch_of_body
 from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, SSTableIndex
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import WRITERS, old_filters, options
@@ -112,35 +112,35 @@ def test_a_filter_that_is_tested_often_returns_to_memory():
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_sketch_names_the_block_of_every_key(seed):
+def test_a_packed_index_names_the_block_of_every_key(seed):
     chance = random.Random(seed)
     keys = [b"p" * (seed % 2) + bytes(chance.choices(b"\0\1a\xff", k=chance.randrange(1, 12))) for _ in range(600)]
     if seed > 8:  # long prefixes, which need sections
         keys = [chance.choice([b"", b"b" * 40, b"b" * 80, b"c" * 50]) + b"%04d" % chance.randrange(9999) for _ in keys]
     rows = dict.fromkeys([b"a", *keys[: (1, 30, 400)[seed % 3]]], bytes(20))
     partition, _, body = table_of(rows)[0].index.read(0)
-    sketch = sketch_of(partition)
-    assert seed != 11 or sketch.sections
-    is_packed = not sketch.sections
-    assert sketch_of_body(body, partition.last_keys[-1]) == (sketch if is_packed else None)
+    packed = pack_index(partition)
+    assert seed != 11 or packed.sections
+    is_packed = not packed.sections
+    assert pack_body(body, partition.last_keys[-1]) == (packed if is_packed else None)
     for key in filter(partition.last_keys[-1].__ge__, [b"", b"a", *keys]):
-        assert partition.block_of(key)[:2] in [entry[:2] for entry in sketch.blocks_of(key)]
+        assert partition.block_of(key)[:2] in [entry[:2] for entry in packed.blocks_of(key)]
 
 
 @pytest.mark.parametrize("keys", [[b"a", b"a\0"], [b"%02d%s%d" % (n // 2, b"a" * 40, n) for n in range(80)]])
-def test_blocks_with_equal_fences_have_no_sketch(keys):
-    assert sketch_of(table_of(dict.fromkeys(keys, bytes(300)))[0].partition(0)) is None
+def test_blocks_with_equal_fences_have_no_packed_index(keys):
+    assert pack_index(table_of(dict.fromkeys(keys, bytes(300)))[0].partition(0)) is None
 
 
-def test_a_damaged_partition_block_does_not_crash_the_sketch():
+def test_a_damaged_partition_block_does_not_crash_the_packed_index():
     chance = random.Random(0)
     partition, _, body = table_of(dict.fromkeys(list(ROWS)[:400], bytes(20)))[0].index.read(0)
     for _ in range(2000):
         damaged = bytearray(body)
         damaged[chance.randrange(len(body))] = chance.choice([0, 0xC4, 0xC6, 0xDC, 0xFF, chance.randrange(256)])
-        sketch = sketch_of_body(bytes(damaged[: chance.randrange(2 * len(body))]), partition.last_keys[-1])
-        assert sketch is None or len(sketch.fences) == sketch.fence_bytes * len(sketch.sizes)
-    assert sketch_of_body(body, b"another key") is None
+        packed = pack_body(bytes(damaged[: chance.randrange(2 * len(body))]), partition.last_keys[-1])
+        assert packed is None or len(packed.fences) == packed.fence_bytes * len(packed.sizes)
+    assert pack_body(body, b"another key") is None
 
 
 def test_a_get_reads_only_its_block_although_no_index_fits():

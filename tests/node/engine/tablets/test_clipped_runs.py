@@ -45,14 +45,14 @@ def all_rows(world, tablets, start, stop, *, reverse, limit):
             start, stop = (start, page.frontier) if reverse else (page.frontier, stop)
 
 
-@pytest.mark.parametrize("index", ["whole", "sketched", "large blocks"])
+@pytest.mark.parametrize("index", ["whole", "packed", "large blocks"])
 @pytest.mark.parametrize("seed", seeds(1, long=20))
 def test_every_row_of_each_clip_is_found(seed, index, monkeypatch):
     chance, keys = random.Random(seed), KEYS[:400]
     monkeypatch.setattr(writer, "PARTITION_BLOCKS", 4)
     monkeypatch.setattr(scan_blocks, "LARGE_BLOCK_BYTES", 100 if index == "large blocks" else 10**6)
     for _ in range(3):
-        world = TableWorld(0 if index == "sketched" else 10**7)
+        world = TableWorld(0 if index == "packed" else 10**7)
         tablet, empty = (Tablet(number, b"t", 0, Memtable(), clock=int) for number in (1, 2))
         older, newer = level_of_clips(world, chance, keys), level_of_clips(world, chance, keys)
         tablet.set_levels([[], newer, older])

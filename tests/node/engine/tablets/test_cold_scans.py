@@ -44,7 +44,7 @@ def cold_scan(store, tablets, start, stop, **options):
             waits += 1
             for piece in miss.pieces:
                 piece.announce()
-            store.catalog.files.descriptors.room = IN_FLIGHT_MAX  # as after each fetch of a node
+            store.catalog.files.descriptors.free_slots = IN_FLIGHT_MAX  # as after each fetch of a node
             continue
         keys += page.keys
         if page.frontier is None:

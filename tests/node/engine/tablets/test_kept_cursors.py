@@ -98,7 +98,7 @@ def test_a_page_reads_about_one_block_of_each_run_and_each_index_once(store, mon
     costs = [cold_page(store, place, reverse=reverse, rows=5) for place in range(2000, 7000, 1000)]
     assert len(indexes) == len(set(indexes)) == RUNS
     slots = [index.slots[number] for index, number in indexes]
-    assert all(slot.sketch and not slot.index for slot in slots) and any(slot.sketch.sections for slot in slots)
+    assert all(slot.packed and not slot.index for slot in slots) and any(slot.packed.sections for slot in slots)
     # Sections name no edge between blocks, so a reverse page opens the previous one wherever it starts a block.
     assert sum(blocks for blocks, _ in costs) <= (1.3 if reverse else 1.05) * RUNS * len(costs)
     assert max(waits for _, waits in costs[1:]) <= 3

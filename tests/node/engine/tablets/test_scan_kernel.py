@@ -92,7 +92,7 @@ def test_same_rows(seed, monkeypatch):
             found = all_rows(*scan, shards=shards, **flags, **limits)
             with monkeypatch.context() as patch:
                 patch.setattr(pages, "PageMerge", Mock(side_effect=TooManyLargeBlocks))  # so `merge_page` runs
-                patch.setattr(pages, "ClearedGaps", lambda *_, **__: None)  # so that a wrong gap shows
+                patch.setattr(pages, "PageGaps", lambda *_, **__: None)  # so that a wrong gap shows
                 assert found == all_rows(*scan, shards=shards, **flags, limit=1000, bytes_max=10**6)
 
 

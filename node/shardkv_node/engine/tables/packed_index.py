@@ -1,4 +1,4 @@
-"""The sketch of a partition: its index in about 6 bytes a block, so that a read needs nothing but its data blocks.
+"""The packed index of a partition: about 6 bytes for each block, so that a read needs nothing but its data blocks.
 
 It has the size of each block and a *fence*: a few bytes of its last key, from where the last keys start to differ.
 Checksums are left out, since each block ends with its own. It is computed from a checked index, and is never stored.
@@ -17,19 +17,19 @@ from operator import itemgetter
 import msgspec
 
 from shardkv.wire.spans import common_prefix
-from shardkv_node.engine.tables.fences import sketch_fields, sketched_blocks
+from shardkv_node.engine.tables.fences import packed_blocks, packed_fields
 from shardkv_node.engine.tables.partition import BlockEntry, Partition
 
 FENCE_BYTES_MAX = 24
-"""Longer fences would take the memory of several other sketches."""
+"""Longer fences would take the memory of several other packed indexes."""
 SECTION_FENCE_BYTES = 12
 SECTIONS_MAX = 32
-"""With more, a sketch would be nearly as large as its index."""
+"""With more, a packed index would be nearly as large as its index."""
 _OBJECTS_BYTES = 300
 
 
-class Sketch(msgspec.Struct, gc=False):
-    """Create it with `sketch_of` or `sketch_of_body`. Methods require that a key is at or below the last key."""
+class PackedIndex(msgspec.Struct, gc=False):
+    """Create it with `pack_index` or `pack_body`. Methods require that a key is at or below the last key."""
 
     common: bytes
     fence_bytes: int
@@ -42,7 +42,7 @@ class Sketch(msgspec.Struct, gc=False):
 
     @property
     def charge(self) -> int:
-        """The memory that the sketch takes, in bytes."""
+        """The memory that the packed index takes, in bytes."""
         sections = sum([_OBJECTS_BYTES + len(last) + len(prefix) for last, prefix in self.sections or ()])
         return _OBJECTS_BYTES + len(self.common) + len(self.fences) + self.sizes.itemsize * len(self.sizes) + sections
 
@@ -57,7 +57,7 @@ class Sketch(msgspec.Struct, gc=False):
 
     def blocks_of(self, key: bytes) -> list[BlockEntry]:
         """Return the one or two data blocks that may have the key."""
-        return sketched_blocks(self.fences, self.fence_of(key), self.sizes, self.offset)
+        return packed_blocks(self.fences, self.fence_of(key), self.sizes, self.offset)
 
     def block_of(self, key: bytes) -> BlockEntry:
         """Return the first of them."""
@@ -75,20 +75,20 @@ class Sketch(msgspec.Struct, gc=False):
         return min(edge, self.common + above.to_bytes(size))
 
 
-def sketch_of_body(body: bytes, last_key: bytes) -> Sketch | None:
-    """Return the sketch of an undecoded partition block, in a thirtieth of the time.
+def pack_body(body: bytes, last_key: bytes) -> PackedIndex | None:
+    """Return the packed index of an undecoded partition block, in a thirtieth of the time.
 
-    None: use `sketch_of`. That is so for all unusual blocks, such as a damaged one.
+    None: use `pack_index`. That is so for all unusual blocks, such as a damaged one.
     """
     try:
-        fields = sketch_fields(body, last_key, FENCE_BYTES_MAX)
+        fields = packed_fields(body, last_key, FENCE_BYTES_MAX)
     except ValueError:
         return None
-    return None if fields is None else Sketch(*fields)
+    return None if fields is None else PackedIndex(*fields)
 
 
-def sketch_of(partition: Partition) -> Sketch | None:
-    """Return the sketch, or None if no short fences tell the blocks apart."""
+def pack_index(partition: Partition) -> PackedIndex | None:
+    """Return the packed index, or None if no short fences tell the blocks apart."""
     keys = partition.last_keys
     common = common_prefix([keys[0], keys[-1]])
 
@@ -102,13 +102,13 @@ def sketch_of(partition: Partition) -> Sketch | None:
     offset, sizes = partition.offsets[0], array("H" if max(partition.sizes) < 1 << 16 else "I", partition.sizes)
     if shortest < FENCE_BYTES_MAX:
         # With one more byte, few keys share the fence of the block before theirs, which costs them a second read.
-        return Sketch(common, shortest + 1, b"".join(_fences_of(keys, len(common), shortest + 1)), offset, sizes)
-    sketch = Sketch(b"", SECTION_FENCE_BYTES, b"", offset, sizes, sections := _sections_of(keys))
+        return PackedIndex(common, shortest + 1, b"".join(_fences_of(keys, len(common), shortest + 1)), offset, sizes)
+    packed = PackedIndex(b"", SECTION_FENCE_BYTES, b"", offset, sizes, sections := _sections_of(keys))
     if len(sections) > SECTIONS_MAX:
         return None
-    fences = [*map(sketch.fence_of, keys)]
-    sketch.fences = b"".join(fences)
-    return sketch if len(set(fences)) == len(keys) else None
+    fences = [*map(packed.fence_of, keys)]
+    packed.fences = b"".join(fences)
+    return packed if len(set(fences)) == len(keys) else None
 
 
 def _fences_of(keys: list[bytes], skipped: int, size: int) -> list[bytes]:

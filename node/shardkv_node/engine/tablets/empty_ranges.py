@@ -29,8 +29,8 @@ _USED = 4
 _FRESH = _KEEPS_LOW | _KEEPS_HIGH | _USED
 
 
-class Cleared:
-    """The cleared ranges of one tablet: [start, stop), disjoint and ascending. Created with the first range."""
+class EmptyRanges:
+    """The empty ranges of one tablet: [start, stop), disjoint and ascending. Created with the first range."""
 
     __slots__ = ("_flags", "_starts", "_stops")
 
@@ -42,9 +42,9 @@ class Cleared:
     def __len__(self) -> int:
         return len(self._starts)
 
-    def copy(self) -> Cleared:
+    def copy(self) -> EmptyRanges:
         """Return the same ranges, unaffected by later writes."""
-        other = Cleared()
+        other = EmptyRanges()
         other._starts, other._stops, other._flags = self._starts.copy(), self._stops.copy(), self._flags.copy()
         return other
 
@@ -98,18 +98,18 @@ class Cleared:
         self._flags[place : place + 1] = [side | flags & _USED for side, _, _ in kept]
 
 
-class HasCleared(Protocol):
+class HasEmptyRanges(Protocol):
     """A tablet."""
 
-    cleared: Cleared | None
+    empty_ranges: EmptyRanges | None
 
 
-class ClearedGaps:
-    """The `Gaps` of one page of a scan over these tablets: it skips their cleared ranges, and notes new ones."""
+class PageGaps:
+    """The `Gaps` of one page of a scan over these tablets: it skips their empty ranges, and notes new ones."""
 
     __slots__ = ("_began", "_dead_rows", "_reverse", "_tablets")
 
-    def __init__(self, tablets: Sequence[HasCleared], start: bytes, stop: bytes | None, *, reverse: bool) -> None:
+    def __init__(self, tablets: Sequence[HasEmptyRanges], start: bytes, stop: bytes | None, *, reverse: bool) -> None:
         self._tablets = tablets
         self._reverse = reverse
         self._began = stop if reverse else start
@@ -120,10 +120,10 @@ class ClearedGaps:
         """See `Gaps`."""
         nearest = None
         for tablet in self._tablets:
-            cleared = tablet.cleared
-            if cleared is None:
+            empty_ranges = tablet.empty_ranges
+            if empty_ranges is None:
                 return edge
-            found = cleared.last_before(edge) if self._reverse else cleared.first_after(edge)
+            found = empty_ranges.last_before(edge) if self._reverse else empty_ranges.first_after(edge)
             if found == edge:
                 return edge
             if nearest is None or (found > nearest) == self._reverse:
@@ -146,9 +146,9 @@ class ClearedGaps:
         self._dead_rows += rows
         if rows and self._dead_rows >= DEAD_ROWS_MIN and start < stop:
             for tablet in self._tablets:
-                if tablet.cleared is None:
-                    tablet.cleared = Cleared()
-                tablet.cleared.note(start, stop)
+                if tablet.empty_ranges is None:
+                    tablet.empty_ranges = EmptyRanges()
+                tablet.empty_ranges.note(start, stop)
         if live:
             self._dead_rows = 0
 

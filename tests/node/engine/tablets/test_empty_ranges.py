@@ -10,7 +10,7 @@ from shardkv_node.engine.embedded.fast_path import FastPutPath
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tablets import cleared
+from shardkv_node.engine.tablets import empty_ranges
 from tests.cases import combinations, examples, long_only
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, plain_writes
@@ -37,7 +37,7 @@ def test_the_front_of_a_queue_is_found_without_a_walk_over_what_was_taken() -> N
 def test_scans_find_every_row_whatever_was_deleted_and_written_again(
     seed: int, quick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cleared, "DEAD_ROWS_MIN", 1)
+    monkeypatch.setattr(empty_ranges, "DEAD_ROWS_MIN", 1)
     chance = random.Random(seed)
     store = open_store(CrashVfs(), replace(TINY, durability="os") if quick else TINY)
     tablets = [store.tablets.create(b"%d" % number) for number in range(1 if quick else 3)]
@@ -149,7 +149,7 @@ def test_deleted_rows_behind_a_job_that_stays_are_skipped_too(reverse: bool) -> 
 
 
 def test_ranges_do_not_multiply_with_writes_and_unused_ones_are_forgotten() -> None:
-    ranges = cleared.Cleared()
+    ranges = empty_ranges.EmptyRanges()
     ranges.note(b"a", b"c")
     ranges.note(b"x", b"y")
     ranges.written([b"b%03d" % number for number in range(100)])
