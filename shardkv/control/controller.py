@@ -87,8 +87,8 @@ class Controller:
         active = {job.id for job in jobs if job.state in ("planned", "running")}
         self._backlogs = {number: backlog for number, backlog in self._backlogs.items() if number in active}
         steps: list[Callable[[], Iterable[MetaTxn | None]]] = [
-            lambda: [keyspaces.place_default(topology, cluster.sites)],
-            lambda: [keyspaces.place_piece(topology, cluster.sites)],
+            lambda: [keyspaces.place_default(topology, cluster.profiles)],
+            lambda: [keyspaces.place_piece(topology, cluster.profiles)],
             lambda: [keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported)],
             lambda: [in_doubt_shards.settle(cluster)],
             lambda: [restore.next_txn(cluster)],

@@ -150,7 +150,7 @@ class Balancer:
 
     def _room_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
         """The moves that relieve a nearly full disk. They wait for nothing, but take back no recent move to it."""
-        if all(map(has_plenty, cluster.sites.values())) or is_upgrading(cluster):
+        if all(map(has_plenty, cluster.profiles.values())) or is_upgrading(cluster):
             return []
         unfit = unfit_nodes(cluster)
         affected = (shard for name in unfit for shard in cluster.topology.shards.held_by(name))
@@ -351,7 +351,7 @@ def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
     first = moves[0]
     match first.reason:
         case "room":
-            room = size_text(max(0, cluster.sites[first.source].room_bytes or 0))
+            room = size_text(max(0, cluster.profiles[first.source].room_bytes or 0))
             return f"The disk of {first.source} is nearly full: it has room for {room}."
         case "size":
             widest = max(moves, key=lambda move: layout.fill(move.source) - layout.fill(move.target))
@@ -376,6 +376,6 @@ def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
 
 
 def _holdings(cluster: ClusterState, layout: Layout, node: str) -> str:
-    disk_bytes = cluster.sites[node].disk_bytes
+    disk_bytes = cluster.profiles[node].disk_bytes
     disk = f" on a disk of {size_text(disk_bytes)}" if disk_bytes else ""
     return f"{node} has {size_text(layout.stored[node])} in {counted(layout.held[node], 'shard')}{disk}"

@@ -86,7 +86,7 @@ class LiveLayout:
         """
         nodes = [name for name in cluster.available_nodes() if name not in resting]
         self._plans += "size" in goals
-        if self.layout.survey(nodes, cluster.sites, self._pending) or self._plans == PLANS_PER_ROUND:
+        if self.layout.survey(nodes, cluster.profiles, self._pending) or self._plans == PLANS_PER_ROUND:
             self._plans, self._progress = 0, PlanProgress(begun=self._progress.begun, tidying=self._progress.tidying)
         draft = PlanDraft(
             self.layout,
@@ -117,7 +117,7 @@ class LiveLayout:
     def tail_moves(self, cluster: ClusterState, tail: int, gap_bytes: int, resting: Collection[str]) -> list[Move]:
         """Return the moves of a shard that is about to grow; see `move_tail`. Call `update` first."""
         nodes = [name for name in cluster.available_nodes() if name not in resting]
-        if self.layout.survey(nodes, cluster.sites, self._pending):
+        if self.layout.survey(nodes, cluster.profiles, self._pending):
             self._progress = PlanProgress(begun=self._progress.begun, tidying=self._progress.tidying)
         draft = PlanDraft(self.layout, cluster.settings.balance_slack, progress=self._progress)
         try:

@@ -67,5 +67,5 @@ def plan_removal(cluster: ClusterState, nodes: list[str]) -> list[PlannedMove]:
     moves: list[PlannedMove] = []
     for node in nodes:
         planned, busy = after_moves(loads, moves), cluster.unplannable(node)
-        moves += plan_drain(planned, node, available, leave_out=busy, sites=cluster.sites, pending=moves)
+        moves += plan_drain(planned, node, available, leave_out=busy, profiles=cluster.profiles, pending=moves)
     return moves

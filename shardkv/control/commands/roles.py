@@ -99,7 +99,7 @@ def _positions_keyspace(cluster: ClusterState, name: str) -> MetaTxn:
         shards=1,
         replicas=replicas,
         running=cluster.available_nodes(),
-        sites=cluster.sites,
+        profiles=cluster.profiles,
         restored_from=f"standby{SCRATCH}",
     )
 

@@ -30,7 +30,7 @@ def _must_wait(cluster: ClusterState, move: PlannedMove) -> bool:
 
 def _follow(cluster: ClusterState, shard: ShardDocument, other: ShardDocument) -> list[PlannedMove]:
     """Move each copy within its zone and host where possible, so that these stay different in between."""
-    load, goal, spread = cluster.load_of(shard), cluster.load_of(other), Spread(cluster.sites, ())
+    load, goal, spread = cluster.load_of(shard), cluster.load_of(other), Spread(cluster.profiles, ())
     moves = []
     while pairs := [
         (a, b) for a in load.holders for b in goal.holders if a not in goal.holders and b not in load.holders

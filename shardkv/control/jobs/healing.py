@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from shardkv.control.planning.draft import NODE_OPS_MIN
 from shardkv.control.planning.gatherers import Candidates, choose_gatherers
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.planner import plan_drain
-from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.control.state.balance_holds import kept_primaries, pinned_shards, shards_of
 from shardkv.control.state.busy_shards import has_busy_node
@@ -131,8 +131,8 @@ class Healer:
             led = sum(self._led.values(), Counter[str]())
             # A new controller starts from the nodes that lead now, so it changes nothing that is as good as its choice.
             before = self._gatherers or sorted(led, key=lambda name: (-led[name], name))
-            sites = defaultdict(NodeSite, cluster.sites)
-            self._gatherers, self._groups = choose_gatherers(groups, before, led, sites), groups
+            profiles = defaultdict(NodeProfile, cluster.profiles)
+            self._gatherers, self._groups = choose_gatherers(groups, before, led, profiles), groups
         return self._gatherers
 
     def _update(self, shards: ShardMap) -> None:
@@ -202,26 +202,28 @@ def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
     """Plan the moves that replace the replicas on a node, as far as the other nodes have room."""
     held = cluster.topology.shards.held_by(node)
     leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
-    sites = repair_sites(cluster, node)
+    profiles = repair_profiles(cluster, node)
     loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
     return plan_drain(
         loads,
         node,
         nodes,
         leave_out=leave_out,
-        sites=sites,
+        profiles=profiles,
         pending=cluster.pending_moves(),
         may_share_hosts=cluster.settings.replace_on_same_host,
     )
 
 
-def repair_sites(cluster: ClusterState, node: str) -> dict[str, NodeSite]:
-    """Return the sites with the room that the repair of a node may still use."""
-    taken, sites = _repaired_bytes(cluster, node), dict(cluster.sites)
-    for name, site in cluster.sites.items():
-        if site.room_bytes is not None:
-            sites[name] = replace(site, room_bytes=(site.room_bytes - taken[name]) // 2)  # the rest is to compact
-    return sites
+def repair_profiles(cluster: ClusterState, node: str) -> dict[str, NodeProfile]:
+    """Return the profiles with the room that the repair of a node may still use."""
+    taken, profiles = _repaired_bytes(cluster, node), dict(cluster.profiles)
+    for name, profile in cluster.profiles.items():
+        if profile.room_bytes is not None:
+            profiles[name] = replace(
+                profile, room_bytes=(profile.room_bytes - taken[name]) // 2
+            )  # the rest is to compact
+    return profiles
 
 
 def _repaired_bytes(cluster: ClusterState, node: str) -> Counter[str]:

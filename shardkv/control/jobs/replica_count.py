@@ -134,7 +134,7 @@ def adjust_replicas(
 def layout_of(cluster: ClusterState, keyspace: str, replicas: int) -> Layout:
     """Return the layout with the shares that the nodes have once a keyspace has these replicas. Reads every shard."""
     layout = Layout(cluster.loads())
-    layout.survey(cluster.available_nodes(), cluster.sites)
+    layout.survey(cluster.available_nodes(), cluster.profiles)
     numbers = cluster.topology.shards.by_keyspace.get(keyspace, {})
     layout.expect((layout.shards[number] for number in numbers if number in layout.shards), replicas)
     return layout

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 
-from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.node_profiles import NodeProfile
 
 LOW = 0.10
 """With less than this part of its space free, a file system nears its reserve, and shards leave it."""
@@ -17,9 +17,11 @@ AMPLE = 0.20
 """A move that is not urgent leaves this part free. The gaps between the three keep a shard from moving back."""
 
 
-def has_plenty(site: NodeSite) -> bool:
+def has_plenty(profile: NodeProfile) -> bool:
     """Whether a node is far from its reserve, whatever it stores."""
-    return site.room_bytes is None or (site.disk_bytes is not None and site.room_bytes > AMPLE * site.disk_bytes)
+    return profile.room_bytes is None or (
+        profile.disk_bytes is not None and profile.room_bytes > AMPLE * profile.disk_bytes
+    )
 
 
 @dataclass(slots=True)
@@ -35,20 +37,20 @@ class Disks:
 
     def __init__(
         self,
-        sites: Mapping[str, NodeSite],
+        profiles: Mapping[str, NodeProfile],
         nodes: Iterable[str],
         stored: Mapping[str, int],
         arriving: Mapping[str, int],
     ) -> None:
         by_identity: dict[tuple[str, ...], PlannedDisk] = {}
         self.of: dict[str, PlannedDisk] = {}
-        own = {name: sites.get(name) or NodeSite() for name in nodes}
-        for name, site in own.items():
-            identity = (site.host, site.file_system) if site.file_system else (name,)
+        own = {name: profiles.get(name) or NodeProfile() for name in nodes}
+        for name, profile in own.items():
+            identity = (profile.host, profile.file_system) if profile.file_system else (name,)
             system = self.of[name] = by_identity.setdefault(identity, PlannedDisk())
             system.nodes.append(name)
-            if site.room_bytes is not None:
-                system.room = min(system.room, site.room_bytes)
+            if profile.room_bytes is not None:
+                system.room = min(system.room, profile.room_bytes)
         self.systems = [*by_identity.values()]
         known: dict[str, float] = {}
         for system in self.systems:

@@ -18,7 +18,7 @@ import msgspec
 from shardkv.base import sizing
 from shardkv.control.planning.copysets import COPYSETS_PER_NODE, Copyset, Copysets
 from shardkv.control.planning.disks import AMPLE, Disks
-from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.spread import Spread
 from shardkv.topology.documents import PlannedMove
 
@@ -202,13 +202,16 @@ class Layout:
     # Nodes
 
     def survey(
-        self, nodes: Iterable[str], sites: Mapping[str, NodeSite] | None = None, pending: Iterable[PlannedMove] = ()
+        self,
+        nodes: Iterable[str],
+        profiles: Mapping[str, NodeProfile] | None = None,
+        pending: Iterable[PlannedMove] = (),
     ) -> bool:
         """Set the nodes that can take copies, and share out what they hold. Return whether the nodes have changed.
 
-        `pending`: moves that the shards include, but that the room in `sites` does not show yet.
+        `pending`: moves that the shards include, but that the room in `profiles` does not show yet.
         """
-        spread, before = Spread(sites or {}, nodes), self.spread
+        spread, before = Spread(profiles or {}, nodes), self.spread
         has_changed = (spread.nodes, spread.zone, spread.host) != (before.nodes, before.zone, before.host)
         if has_changed:
             self.spread = spread
@@ -219,7 +222,7 @@ class Layout:
             size = shard.disk_bytes if shard is not None and move.bytes else move.bytes
             arriving[move.target] += size
             arriving[move.source] -= size
-        self.disks = Disks(sites or {}, spread.nodes, self.on_disk, arriving)
+        self.disks = Disks(profiles or {}, spread.nodes, self.on_disk, arriving)
         self.compression = max(1.0, sum(self.stored.values()) / (sum(self.on_disk.values()) or inf))
         self.unit = max(SHARD_BYTES, self._bytes_by_copies.total() // (100 * len(self.shards) or 1))
         self.share_out(self._weight_by_copies(), sum(map(self.weight_on, spread.nodes)))

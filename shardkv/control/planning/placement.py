@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from shardkv.base.units import counted
 from shardkv.control.planning.layout import Layout, ShardLoad
-from shardkv.control.planning.sites import NodeSite, site_of
+from shardkv.control.planning.node_profiles import NodeProfile, profile_of
 from shardkv.control.shards.replicas import majority, placed
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument
@@ -53,16 +53,16 @@ def missing_shards(
     keyspace: KeyspaceDocument,
     placing: PendingPlacement,
     limit: int,
-    sites: Mapping[str, NodeSite] | None = None,
+    profiles: Mapping[str, NodeProfile] | None = None,
 ) -> Iterator[ShardDocument]:
     """Yield the next `limit` shards of a new keyspace, with their followers. Shards are created in order.
 
     Each node gets its share of the keyspace. The first follower rotates, so that the shards of a failed primary spread
-    over its peers. `sites`: with the disks of the nodes, if they are known.
+    over its peers. `profiles`: with the disks of the nodes, if they are known.
     """
     ids = range(placing.first_id, placing.first_id + placing.shards)
     existing = bisect_left(ids, x=True, key=lambda number: number not in topology.shards)
-    layout = _layout_for(topology, keyspace, placing, sites)
+    layout = _layout_for(topology, keyspace, placing, profiles)
     owners = owner_cycle(layout)
     shards = place_keyspace(
         keyspace.name, keyspace.partition, **asdict(replace(placing, nodes=owners)), skip=existing, limit=limit
@@ -90,16 +90,19 @@ def missing_shards(
 
 
 def _layout_for(
-    topology: Topology, keyspace: KeyspaceDocument, placing: PendingPlacement, sites: Mapping[str, NodeSite] | None
+    topology: Topology,
+    keyspace: KeyspaceDocument,
+    placing: PendingPlacement,
+    profiles: Mapping[str, NodeProfile] | None,
 ) -> Layout:
     """An empty layout with each node's share of a new keyspace, and with the peers that the nodes have."""
-    sites = sites or {name: site_of(node, None) for name, node in topology.nodes.items()}
+    profiles = profiles or {name: profile_of(node, None) for name, node in topology.nodes.items()}
     shards, newest = placing.shards, islice(reversed(topology.shards.copies), SAMPLED_SHARDS)
     others = (topology.keyspace_documents.get(name) for name in newest if name != keyspace.name)
     if keyspace.replicas > 1 and any(each is not None and each.replicas > 1 for each in others):
         # An incomplete last round stays on the existing copysets. The next keyspace starts with the other nodes.
         shards += -shards % len(placing.nodes)
-    layout = empty_layout(placing.nodes, sites, shards=shards, replicas=keyspace.replicas)
+    layout = empty_layout(placing.nodes, profiles, shards=shards, replicas=keyspace.replicas)
     sampled = set[int]()
     for node in placing.nodes if keyspace.replicas > 1 else ():
         by_keyspace = (by_node.get(node, ()) for by_node in reversed(topology.shards.copies.values()))
@@ -109,12 +112,12 @@ def _layout_for(
     return layout
 
 
-def empty_layout(nodes: Sequence[str], sites: Mapping[str, NodeSite], *, shards: int, replicas: int) -> Layout:
+def empty_layout(nodes: Sequence[str], profiles: Mapping[str, NodeProfile], *, shards: int, replicas: int) -> Layout:
     """Return a layout with the share of these nodes in some empty shards. If too few have room, that is disregarded."""
     layout = Layout()
-    layout.survey(nodes, sites)
+    layout.survey(nodes, profiles)
     if sum(layout.disks.takes(name, 0) for name in nodes) < replicas:
-        layout.survey(nodes, {name: replace(site, room_bytes=None) for name, site in sites.items()})
+        layout.survey(nodes, {name: replace(profile, room_bytes=None) for name, profile in profiles.items()})
     weight = shards * layout.unit
     layout.share_out(Counter({replicas: weight}), replicas * weight)
     return layout

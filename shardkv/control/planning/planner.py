@@ -19,9 +19,9 @@ from shardkv.control.planning.keyspace_moves import spread_keyspaces
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.layout import ShardLoad as ShardLoad
 from shardkv.control.planning.load_moves import even_load
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.part_moves import give_parts
 from shardkv.control.planning.peer_moves import find_backbone, tidy_peers
-from shardkv.control.planning.sites import NodeSite
 from shardkv.control.planning.size_moves import even_sizes
 from shardkv.control.planning.urgent_moves import make_room, separate
 from shardkv.public import public
@@ -153,7 +153,7 @@ def plan_rebalance(
     only_to: Sequence[str] | None = None,
     pinned: Collection[str] = (),
     leave_out: Collection[int] = (),
-    sites: Mapping[str, NodeSite] | None = None,
+    profiles: Mapping[str, NodeProfile] | None = None,
     pending: Iterable[PlannedMove] = (),
 ) -> list[PlannedMove]:
     """Plan moves after which `nodes` meet the goals; a node may miss its share by `slack`.
@@ -161,10 +161,10 @@ def plan_rebalance(
     Shards on other nodes and those in `leave_out` do not move. `only_to`: move shards only to these new nodes.
     They take turns, so what one takes beyond its share can go to another. A large plan may serve only the first ones.
     Small range keyspaces, which no automatic move evens out, also fill the other nodes, except those that are `pinned`.
-    `pending`: moves that `shards` include, but that the room in `sites` does not show yet.
+    `pending`: moves that `shards` include, but that the room in `profiles` does not show yet.
     """
     layout = Layout(shards)
-    layout.survey(nodes, sites, pending)
+    layout.survey(nodes, profiles, pending)
     targets: dict[str | None, Collection[int]] = {None: leave_out}
     if only_to is not None:
         targets = {name: leave_out for name in only_to if name in nodes}
@@ -226,7 +226,7 @@ def plan_drain(
     nodes: Sequence[str],
     *,
     leave_out: Collection[int] = (),
-    sites: Mapping[str, NodeSite] | None = None,
+    profiles: Mapping[str, NodeProfile] | None = None,
     pending: Iterable[PlannedMove] = (),
     may_share_hosts: bool = True,
 ) -> list[PlannedMove]:
@@ -236,7 +236,7 @@ def plan_drain(
     `may_share_hosts`: whether a copy may get more others on its host than it has now.
     """
     layout, moves = Layout(shards), []
-    layout.survey([name for name in nodes if name != source], sites, pending)
+    layout.survey([name for name in nodes if name != source], profiles, pending)
     layout.expect()
     leaving = [shard for shard in shards if source in shard.holders and shard.shard not in leave_out]
     for shard in sorted(leaving, key=lambda each: (-each.disk_bytes, each.shard)):

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import combinations
 
-from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.node_profiles import NodeProfile
 
 Crowding = tuple[int, int]
 """Pairs of copies in one zone, and on one host. Less is better, zones first."""
@@ -16,11 +16,11 @@ class Spread:
     copy of every shard.
     """
 
-    def __init__(self, sites: Mapping[str, NodeSite], nodes: Iterable[str]) -> None:
+    def __init__(self, profiles: Mapping[str, NodeProfile], nodes: Iterable[str]) -> None:
         self.nodes = [*nodes]
-        known = dict.fromkeys(self.nodes, NodeSite()) | dict(sites)
-        self.host = {name: site.host for name, site in known.items()}
-        self.zone = {name: (site.zone, "" if site.zone else site.host) for name, site in known.items()}
+        known = dict.fromkeys(self.nodes, NodeProfile()) | dict(profiles)
+        self.host = {name: profile.host for name, profile in known.items()}
+        self.zone = {name: (profile.zone, "" if profile.zone else profile.host) for name, profile in known.items()}
         self._least: dict[int, Crowding] = {}
 
     def crowding(self, holders: Iterable[str]) -> Crowding:

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from shardkv.control.planning.node_profiles import NodeProfile, profile_of
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
-from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
 from shardkv.control.state.balance_holds import pinned_nodes
 from shardkv.control.state.gathering import is_gathered
@@ -102,7 +102,7 @@ class ClusterState:
     is_gathered: bool = field(init=False)
     """Whether the primaries belong on few nodes now."""
     _held: set[int] | None = field(init=False, default=None)
-    _sites: dict[str, NodeSite] | None = field(init=False, default=None)
+    _profiles: dict[str, NodeProfile] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self.hosts = {name: node.host for name, node in self.topology.nodes.items()}
@@ -126,12 +126,12 @@ class ClusterState:
     # Nodes
 
     @property
-    def sites(self) -> dict[str, NodeSite]:
+    def profiles(self) -> dict[str, NodeProfile]:
         """The zone, host and disk of each node."""
-        if self._sites is None:
+        if self._profiles is None:
             reports = {name: last.report for name, last in self.last_reports.items()}
-            self._sites = {name: site_of(node, reports.get(name)) for name, node in self.topology.nodes.items()}
-        return self._sites
+            self._profiles = {name: profile_of(node, reports.get(name)) for name, node in self.topology.nodes.items()}
+        return self._profiles
 
     def is_unreachable(self, node: str) -> bool:
         """Return whether a node has not reported for `away_ms`. A new controller first waits for that long."""
@@ -301,7 +301,7 @@ class ClusterState:
             only_to=only_to,
             pinned=pinned_nodes(self.topology),
             leave_out=self.reserved | self.damaged_shards(),
-            sites=self.sites,
+            profiles=self.profiles,
             pending=self.pending_moves() if only_to is not None else (),
         )
 

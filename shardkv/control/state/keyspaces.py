@@ -12,8 +12,8 @@ import msgspec
 
 from shardkv.base.names import check_name
 from shardkv.base.sizing import FIRST_SHARDS
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.placement import check_replicas, missing_shards, running_first
-from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.shard_changes import carriers, next_shard_id
@@ -49,7 +49,7 @@ def create_keyspace(
     split_at: Sequence[bytes] = (),
     replicas: int | None = None,
     running: Collection[str] | None = None,
-    sites: Mapping[str, NodeSite] | None = None,
+    profiles: Mapping[str, NodeProfile] | None = None,
     limit: SizeLimit | None = None,
     restored_from: str = "",
 ) -> MetaTxn:
@@ -74,7 +74,7 @@ def create_keyspace(
         replicas = topology.cluster.replicas if topology.cluster is not None else 1
     check_replicas(topology, replicas, len(active_nodes(topology)))
     nodes = active_nodes(topology) if running is None else running_first(active_nodes(topology), running, replicas)
-    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, sites, limit, restored_from)
+    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, profiles, limit, restored_from)
 
 
 def active_nodes(topology: Topology) -> list[str]:
@@ -110,7 +110,7 @@ def _first_piece(
     split_at: Sequence[bytes],
     replicas: int,
     nodes: list[str],
-    sites: Mapping[str, NodeSite] | None,
+    profiles: Mapping[str, NodeProfile] | None,
     limit: SizeLimit | None = None,
     restored_from: str = "",
 ) -> MetaTxn:
@@ -133,18 +133,18 @@ def _first_piece(
         size_changes=int(limit is not None),
     )
     builder.put(f"{KEYSPACES}{name}", keyspace)
-    return _place_some(builder, keyspace, placing, sites)
+    return _place_some(builder, keyspace, placing, profiles)
 
 
 def _place_some(
     builder: MetaTxnBuilder,
     keyspace: KeyspaceDocument,
     placing: PendingPlacement,
-    sites: Mapping[str, NodeSite] | None,
+    profiles: Mapping[str, NodeProfile] | None,
 ) -> MetaTxn:
     """Place the next shards, provided that their nodes are not removed in the meantime. The last ones make the
     keyspace usable."""
-    missing = missing_shards(builder.topology, keyspace, placing, PUTS_MAX + 1, sites)
+    missing = missing_shards(builder.topology, keyspace, placing, PUTS_MAX + 1, profiles)
     builder.require_unchanged(f"{KEYSPACES}{keyspace.name}")
     for count, shard in enumerate(missing):
         if count == PUTS_MAX or builder.is_full:
@@ -171,7 +171,7 @@ def drop_keyspace(topology: Topology, name: str) -> MetaTxn:
     return builder.txn()
 
 
-def place_default(topology: Topology, sites: Mapping[str, NodeSite] | None = None) -> MetaTxn | None:
+def place_default(topology: Topology, profiles: Mapping[str, NodeProfile] | None = None) -> MetaTxn | None:
     """Create the default keyspace once the initial number of nodes has registered. None: nothing to do, or not yet."""
     cluster = topology.cluster
     if cluster is None or DEFAULT_KEYSPACE in topology.keyspace_documents or len(topology.nodes) < cluster.nodes_wanted:
@@ -189,11 +189,11 @@ def place_default(topology: Topology, sites: Mapping[str, NodeSite] | None = Non
         split_keys,
         cluster.replicas,
         active_nodes(topology),
-        sites,
+        profiles,
     )
 
 
-def place_piece(topology: Topology, sites: Mapping[str, NodeSite] | None = None) -> MetaTxn | None:
+def place_piece(topology: Topology, profiles: Mapping[str, NodeProfile] | None = None) -> MetaTxn | None:
     """Place the next shards of an incomplete keyspace; the last piece makes it usable."""
     for keyspace in topology.unfinished_keyspaces.values():
         placing = keyspace.placing
@@ -204,7 +204,7 @@ def place_piece(topology: Topology, sites: Mapping[str, NodeSite] | None = None)
             nodes = active_nodes(topology)
         if len(nodes) >= keyspace.replicas:
             placing = msgspec.structs.replace(placing, nodes=nodes)
-            return _place_some(MetaTxnBuilder(topology), keyspace, placing, sites)
+            return _place_some(MetaTxnBuilder(topology), keyspace, placing, profiles)
     return None
 
 

@@ -149,7 +149,7 @@ def _is_measured(cluster: ClusterState, shard: ShardDocument) -> bool:
 def _overfull_nodes(cluster: ClusterState, nodes: Sequence[str]) -> set[str]:
     """The nodes above their share; none if all are within the slack."""
     layout = Layout(cluster.loads(planned=True))
-    layout.survey(nodes, cluster.sites)
+    layout.survey(nodes, cluster.profiles)
     is_even = all(abs(layout.fill(name) - 1) <= cluster.settings.balance_slack for name in nodes)
     return set() if is_even else {name for name in nodes if layout.fill(name) > 1}
 
@@ -171,7 +171,9 @@ def has_room(cluster: ClusterState, numbers: list[int]) -> bool:
     shards = [cluster.topology.shards[number] for number in numbers if number in cluster.topology.shards]
     # Each job holds a second copy of its shards, and compactions continue beside them.
     needed_bytes = (JOBS_MAX + 1) * sum(map(cluster.disk_bytes_of, shards))
-    rooms = (cluster.sites[name].room_bytes for shard in shards for name in shard.holders if name in cluster.sites)
+    rooms = (
+        cluster.profiles[name].room_bytes for shard in shards for name in shard.holders if name in cluster.profiles
+    )
     return all(room_bytes is None or room_bytes >= needed_bytes for room_bytes in rooms)
 
 

@@ -72,7 +72,7 @@ def lack_of_room(cluster: ClusterState, keyspace: str) -> Advice | None:
     attempt = topology.repartitions.get(keyspace)
     left_bytes = max(0, disk_bytes(keyspace) - (disk_bytes(attempt.staging) if attempt else 0))
     share = left_bytes * ROOM_FACTOR * topology.keyspace_documents[keyspace].replicas / max(1, len(nodes))
-    for disk in Disks(cluster.sites, nodes, {}, {}).systems:
+    for disk in Disks(cluster.profiles, nodes, {}, {}).systems:
         if disk.room <= (needed := ceil(share * len(disk.nodes))):
             return advice(
                 f"A second copy of keyspace {keyspace!r} needs {size_text(needed)} more on the disk of node "

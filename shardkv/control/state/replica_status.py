@@ -206,7 +206,7 @@ def _clock_remedy(cluster: ClusterState, node: str) -> Part:
 def keyspace_advice(cluster: ClusterState) -> Iterator[Advice]:
     topology = cluster.topology
     changing = {job.args.get("keyspace") for job in topology.jobs.values() if job.state in ACTIVE}
-    spread = Spread(cluster.sites, cluster.available_nodes())
+    spread = Spread(cluster.profiles, cluster.available_nodes())
     for name, view in sorted(topology.keyspaces.items()):
         replicas = topology.keyspace_documents[name].replicas
         if name not in changing and (wrong := [each.id for each in view.shards if copies_of(each) != replicas]):

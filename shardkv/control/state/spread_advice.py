@@ -12,11 +12,11 @@ lazy from shardkv.control.state.cluster_state import ClusterState
 
 def how_to_separate(cluster: ClusterState, crowded: Sequence[ShardDocument]) -> Advice:
     """Return the next step for shards whose copies could be spread better."""
-    spread = Spread(cluster.sites, cluster.available_nodes())
+    spread = Spread(cluster.profiles, cluster.available_nodes())
     stored = Counter[str]()
     for shard in cluster.topology.shards.values():
         stored.update(dict.fromkeys(shard.holders, cluster.disk_bytes_of(shard)))
-    disks = Disks(cluster.sites, spread.nodes, stored, arriving={})
+    disks = Disks(cluster.profiles, spread.nodes, stored, arriving={})
     full: set[str] = set()
     for shard in crowded:
         targets = _better_nodes(spread, shard.holders)

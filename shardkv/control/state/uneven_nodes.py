@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from shardkv.base.sizing import SHARED_BYTES_MIN
 from shardkv.base.units import size_text
 from shardkv.control.planning.layout import Layout, ShardLoad
-from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.large_shards import split_place
 from shardkv.control.state.shard_sizes import SizeLimits, splits_early
@@ -18,7 +18,7 @@ SMALL_SHARD_PARTS = 32
 
 
 def why_uneven(
-    cluster: ClusterState, loads: Sequence[ShardLoad], nodes: Sequence[str], sites: Mapping[str, NodeSite]
+    cluster: ClusterState, loads: Sequence[ShardLoad], nodes: Sequence[str], profiles: Mapping[str, NodeProfile]
 ) -> str:
     """Return why the shards of the fullest node are too large to share; empty if not, or with little data."""
     total = sum(load.bytes for load in loads)
@@ -27,7 +27,7 @@ def why_uneven(
     if max((load.bytes for load in loads), default=0) * len(nodes) * SMALL_SHARD_PARTS < total:
         return ""
     layout = Layout(loads)
-    layout.survey(nodes, sites)
+    layout.survey(nodes, profiles)
     full, empty = max(nodes, key=layout.fill), min(nodes, key=layout.fill)
     slack = cluster.settings.balance_slack
     # The move of a heavier shard would do little more than swap the roles of the two nodes.

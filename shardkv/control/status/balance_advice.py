@@ -32,7 +32,7 @@ def balance_notes(cluster: ClusterState) -> list[str]:
         notes.append(_setting_advice().text)
     nodes = [name for name in cluster.available_nodes() if name not in pinned_nodes(topology)]
     reason = RestCheck().reason(cluster)
-    if not reason and (uneven := why_uneven(cluster, cluster.loads(planned=True), nodes, cluster.sites)):
+    if not reason and (uneven := why_uneven(cluster, cluster.loads(planned=True), nodes, cluster.profiles)):
         notes.append(uneven)
     if not cluster.settings.auto_balance:
         return notes

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.spread import Spread
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import has_user_data, listed
@@ -214,8 +214,8 @@ class _MachineJudge:
 
     def _can_separate(self, shards: list[ShardCopies], nodes: list[Node]) -> bool:
         """Whether the planner would spread all these shards far enough over `nodes`."""
-        sites = {node.name: NodeSite(zone=node.zone, host=node.host) for node in self._status.nodes}
-        spread = Spread(sites, [node.name for node in nodes])
+        profiles = {node.name: NodeProfile(zone=node.zone, host=node.host) for node in self._status.nodes}
+        spread = Spread(profiles, [node.name for node in nodes])
         nodes_per_machine = Counter(node.host for node in nodes).values()
         for holders, needed in {(frozenset(shard.holders), shard.needed) for shard in shards}:
             spare = len(holders) - needed

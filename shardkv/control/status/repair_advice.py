@@ -7,7 +7,7 @@ stops answering, which can be before the repair is due.
 from collections.abc import Iterator
 
 from shardkv.base.units import size_text
-from shardkv.control.jobs.healing import HOLD_MS, is_drained, needs_repair, repair_sites
+from shardkv.control.jobs.healing import HOLD_MS, is_drained, needs_repair, repair_profiles
 from shardkv.control.planning.disks import Disks
 from shardkv.control.planning.spread import Spread
 from shardkv.control.state.cluster_state import ClusterState
@@ -29,7 +29,7 @@ def repair_advice(cluster: ClusterState) -> Iterator[Advice]:
 def repair_notes(cluster: ClusterState) -> Iterator[str]:
     """Name the repairs that lack a spare node. That is normal in a small cluster, and the absent node has advice."""
     available = {*cluster.available_nodes()}
-    spread = Spread(cluster.sites, available)
+    spread = Spread(cluster.profiles, available)
     waiting: set[str] = set()
     for node, shards in _due_repairs(cluster):
         if stuck := [shard.id for shard in shards if available <= {*shard.holders}]:
@@ -62,8 +62,8 @@ def _due_repairs(cluster: ClusterState) -> Iterator[tuple[str, list[ShardDocumen
 
 def _room_advice(cluster: ClusterState, node: str, shards: list[ShardDocument]) -> Advice | None:
     available = cluster.available_nodes()
-    disks = Disks(repair_sites(cluster, node), available, stored={}, arriving={})
-    roomiest_first = Spread(cluster.sites, sorted(available, key=lambda name: -disks.spare(name, 0)))
+    disks = Disks(repair_profiles(cluster, node), available, stored={}, arriving={})
+    roomiest_first = Spread(cluster.profiles, sorted(available, key=lambda name: -disks.spare(name, 0)))
     stuck: list[int] = []
     targets: set[str] = set()
     needed_bytes = 0

@@ -179,7 +179,7 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
     changing: list[int] = []
     crowded: list[int] = []
     confined: list[int] = []
-    spread = Spread(cluster.sites, cluster.available_nodes())
+    spread = Spread(cluster.profiles, cluster.available_nodes())
     has_three_zones = len({spread.zone[name] for name in spread.nodes}) >= 3
     for shard in at_risk:
         if copies_of(shard) < 3:

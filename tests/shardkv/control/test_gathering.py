@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from shardkv.control.controller import Controller
 from shardkv.control.planning.gatherers import choose_gatherers
-from shardkv.control.planning.sites import NodeSite
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.status.describe import describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.metrics import Latency, Pressure
@@ -91,12 +91,12 @@ def test_they_gather_in_different_zones():
 def test_any_choice_meets_every_group_needs_each_node_and_stays():
     for seed in range(100):
         rng = random.Random(seed)
-        sites = {f"n{n}": NodeSite(rng.choice("xy"), rng.choice("abcd")) for n in range(rng.randint(3, 12))}
-        groups = {frozenset(rng.sample([*sites], rng.choice([1, 3, 3, 3]))) for _ in range(rng.randint(1, 12))}
-        chosen = choose_gatherers(groups, rng.sample([*sites], 2), Counter(), sites)
+        profiles = {f"n{n}": NodeProfile(rng.choice("xy"), rng.choice("abcd")) for n in range(rng.randint(3, 12))}
+        groups = {frozenset(rng.sample([*profiles], rng.choice([1, 3, 3, 3]))) for _ in range(rng.randint(1, 12))}
+        chosen = choose_gatherers(groups, rng.sample([*profiles], 2), Counter(), profiles)
         assert all(group & {*chosen} for group in groups)
         assert all({name} in [group & {*chosen} for group in groups] for name in chosen)
-        assert choose_gatherers(groups, chosen, Counter(), sites) == chosen
+        assert choose_gatherers(groups, chosen, Counter(), profiles) == chosen
 
 
 def test_without_the_setting_nothing_gathers_and_turning_it_off_spreads():

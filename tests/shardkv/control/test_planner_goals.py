@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from shardkv.control.planning.draft import PlanDraft, PlanProgress
 from shardkv.control.planning.layout import Layout
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.planner import ShardLoad, after_moves, plan_drain, plan_rebalance, pursue_goals
-from shardkv.control.planning.sites import NodeSite
 
 MB = 1 << 20
 PEERS_MAX = 8
@@ -21,9 +21,9 @@ def seeds(quick, long):
     )
 
 
-def sites_in(zones, **disk):
+def profiles_in(zones, **disk):
     """One node on a host of its own for each letter, which names its zone. A dash: no zone."""
-    return {f"n{n}": NodeSite(zone=zone.strip("-"), host=f"h{n}", **disk) for n, zone in enumerate(zones)}
+    return {f"n{n}": NodeProfile(zone=zone.strip("-"), host=f"h{n}", **disk) for n, zone in enumerate(zones)}
 
 
 def scattered(rng, nodes, count, *, copies=3, ops_s=0.0):
@@ -58,67 +58,69 @@ def most_peers(shards):
     return max(map(len, together.values())) - 1
 
 
-def zones_of(shard, sites):
-    return len({sites[name].zone or sites[name].host for name in shard.holders})
+def zones_of(shard, profiles):
+    return len({profiles[name].zone or profiles[name].host for name in shard.holders})
 
 
-def with_room(sites, shards):
-    """The sites as the nodes would report them with these shards."""
+def with_room(profiles, shards):
+    """The profiles as the nodes would report them with these shards."""
     used = Counter()
     for name, size in stored(shards).items():
-        used[sites[name].file_system or name] += size
+        used[profiles[name].file_system or name] += size
     return {
-        name: replace(site, room_bytes=site.disk_bytes - used[site.file_system or name]) if site.disk_bytes else site
-        for name, site in sites.items()
+        name: replace(profile, room_bytes=profile.disk_bytes - used[profile.file_system or name])
+        if profile.disk_bytes
+        else profile
+        for name, profile in profiles.items()
     }
 
 
-def rebalanced(shards, sites):
+def rebalanced(shards, profiles):
     """Carry out a plan, and check each move. Return the shards and the bytes that moved."""
-    by_id, before = {shard.shard: shard for shard in shards}, with_room(sites, shards)
-    moves = plan_rebalance(shards, [*sites], sites=before)
+    by_id, before = {shard.shard: shard for shard in shards}, with_room(profiles, shards)
+    moves = plan_rebalance(shards, [*profiles], profiles=before)
     for move in moves:
         shard = by_id[move.shard]
         assert move.source in shard.holders and (move.target not in shard.holders or move.bytes == 0)
         by_id[move.shard] = shard.moved(move.source, move.target)
-        assert zones_of(by_id[move.shard], sites) >= zones_of(shard, sites)
+        assert zones_of(by_id[move.shard], profiles) >= zones_of(shard, profiles)
     shards = [*by_id.values()]
-    for name, site in with_room(sites, shards).items():
-        assert site.room_bytes is None or site.room_bytes >= min(0, before[name].room_bytes)
+    for name, profile in with_room(profiles, shards).items():
+        assert profile.room_bytes is None or profile.room_bytes >= min(0, before[name].room_bytes)
     return shards, sum(move.bytes for move in moves)
 
 
 def random_cluster(rng):
     zones = rng.choices(rng.choice(["-", "ab", "abc", "aaabbc", "abcd", "ab-"]), k=rng.randint(5, 20))
-    sites, copies = sites_in(zones), rng.choice([1, 3, 3, 3, 5])
+    profiles, copies = profiles_in(zones), rng.choice([1, 3, 3, 3, 5])
     count = rng.choice([2, 8, 20]) * len(zones)
-    shards = scattered(rng, [*sites][: rng.randint(5, len(zones))], count, copies=copies, ops_s=rng.choice([0, 500]))
+    shards = scattered(rng, [*profiles][: rng.randint(5, len(zones))], count, copies=copies, ops_s=rng.choice([0, 500]))
     mean = stored(shards).total() // len(zones)
     if rng.random() < 0.5:  # nodes of 0.3.0 report no size
         sizes = [None, mean, 2 * mean, 2 * mean, 6 * mean]
-        sites = {name: replace(site, disk_bytes=rng.choice(sizes)) for name, site in sites.items()}
-    return shards, sites
+        profiles = {name: replace(profile, disk_bytes=rng.choice(sizes)) for name, profile in profiles.items()}
+    return shards, profiles
 
 
 @seeds(6, 150)
 def test_any_cluster_settles(seeds):
     for seed in seeds:
-        shards, sites = random_cluster(random.Random(seed))
+        shards, profiles = random_cluster(random.Random(seed))
         for _ in range(3):  # shares shift with the room that the nodes report
-            shards, _ = rebalanced(shards, sites)
-        assert plan_rebalance(shards, [*sites], sites=with_room(sites, shards)) == [], seed
-        if not any(site.disk_bytes for site in sites.values()):
-            zones = len({site.zone or site.host for site in sites.values()})
-            assert all(zones_of(each, sites) == min(zones, len(each.holders)) for each in shards), seed
+            shards, _ = rebalanced(shards, profiles)
+        assert plan_rebalance(shards, [*profiles], profiles=with_room(profiles, shards)) == [], seed
+        if not any(profile.disk_bytes for profile in profiles.values()):
+            zones = len({profile.zone or profile.host for profile in profiles.values()})
+            assert all(zones_of(each, profiles) == min(zones, len(each.holders)) for each in shards), seed
 
 
 @seeds(3, 100)
 def test_plans_of_a_few_moves_come_to_an_end(seeds):
     for seed in seeds:
-        shards, sites = random_cluster(random.Random(seed))
+        shards, profiles = random_cluster(random.Random(seed))
         layout, progress, moved = Layout(shards), PlanProgress(), Counter()
         while True:
-            layout.survey([*sites], with_room(sites, layout.shards.values()))
+            layout.survey([*profiles], with_room(profiles, layout.shards.values()))
             draft = PlanDraft(layout, 0.1, moves_max=8, progress=progress)
             pursue_goals(draft)
             moved.update(move.shard for move in draft.moves)
@@ -137,12 +139,12 @@ def test_plans_of_a_few_moves_come_to_an_end(seeds):
 def test_scattered_copies_end_with_few_peers_and_even_sizes(seeds):
     for seed in seeds:
         rng = random.Random(seed)
-        sites = sites_in(rng.choice(["abc", "---"]) * rng.randint(5, 10))
-        shards = scattered(rng, sites, rng.choice([8, 20]) * len(sites))
+        profiles = profiles_in(rng.choice(["abc", "---"]) * rng.randint(5, 10))
+        shards = scattered(rng, profiles, rng.choice([8, 20]) * len(profiles))
         assert most_peers(shards) > PEERS_MAX
-        shards, _ = rebalanced(shards, sites)
+        shards, _ = rebalanced(shards, profiles)
         assert most_peers(shards) <= PEERS_MAX, seed
-        assert max(stored(shards).values()) <= 1.2 * stored(shards).total() / len(sites), seed
+        assert max(stored(shards).values()) <= 1.2 * stored(shards).total() / len(profiles), seed
 
 
 @seeds(3, 100)
@@ -150,15 +152,15 @@ def test_adding_nodes_moves_little_more_than_their_share(seeds):
     for seed in seeds:
         rng = random.Random(seed)
         zones, added = rng.choice(["abc", "---"]), rng.choice([1, 2, 3, 6])
-        old = sites_in(zones * rng.randint(2, 10))
+        old = profiles_in(zones * rng.randint(2, 10))
         shards, _ = rebalanced(grouped(rng, old, 20 * len(old)), old)
-        sites = sites_in((zones * 20)[: len(old) + added])
-        shards, moved = rebalanced(shards, sites)
-        mean = stored(shards).total() / len(sites)
+        profiles = profiles_in((zones * 20)[: len(old) + added])
+        shards, moved = rebalanced(shards, profiles)
+        mean = stored(shards).total() / len(profiles)
         assert moved <= 1.5 * added * mean, seed
         assert most_peers(shards) <= PEERS_MAX, seed
         for zone in {*zones.strip("-")} or {""}:  # each zone holds a third, however many nodes it has
-            sizes = [stored(shards)[name] for name, site in sites.items() if site.zone == zone]
+            sizes = [stored(shards)[name] for name, profile in profiles.items() if profile.zone == zone]
             assert 0.8 <= min(sizes) * len(sizes) / sum(sizes) <= max(sizes) * len(sizes) / sum(sizes) <= 1.2, seed
 
 
@@ -171,54 +173,59 @@ def counts(shards):
 
 
 def test_each_zone_gets_a_copy_however_few_nodes_it_has():
-    shards, _ = rebalanced(equal_shards(60, "n0", "n1", "n2"), sites_in("aaabbc"))
+    shards, _ = rebalanced(equal_shards(60, "n0", "n1", "n2"), profiles_in("aaabbc"))
     assert counts(shards) == {"n0": 20, "n1": 20, "n2": 20, "n3": 30, "n4": 30, "n5": 60}
 
 
 def test_the_first_node_with_a_zone_attracts_nothing():
-    shards = grouped(random.Random(0), sites_in("-" * 6), 60)
-    shards, _ = rebalanced(shards, sites_in("-" * 6))
-    assert rebalanced(shards, sites_in("a-----"))[1] == 0
+    shards = grouped(random.Random(0), profiles_in("-" * 6), 60)
+    shards, _ = rebalanced(shards, profiles_in("-" * 6))
+    assert rebalanced(shards, profiles_in("a-----"))[1] == 0
 
 
 def test_disks_are_filled_alike_and_nodes_on_one_count_together():
-    shared = NodeSite(host="a", file_system="one", disk_bytes=4000 * MB)
-    sites = {"n0": shared, "n1": shared, "n2": NodeSite(host="b", disk_bytes=4000 * MB), "n3": NodeSite(host="c")}
-    shards, _ = rebalanced(equal_shards(50, "n0"), sites)
+    shared = NodeProfile(host="a", file_system="one", disk_bytes=4000 * MB)
+    profiles = {
+        "n0": shared,
+        "n1": shared,
+        "n2": NodeProfile(host="b", disk_bytes=4000 * MB),
+        "n3": NodeProfile(host="c"),
+    }
+    shards, _ = rebalanced(equal_shards(50, "n0"), profiles)
     assert counts(shards) == {"n0": 10, "n1": 10, "n2": 20, "n3": 10}
 
 
 @pytest.mark.parametrize(("room_mb", "reasons"), [(-5, {"room"}), (30, {"room"}), (60, set())])
 def test_shards_leave_a_disk_that_nears_its_reserve(room_mb, reasons):
     """Other data fills the disk of n0. Only a node of the same zone may take over."""
-    sites = sites_in("abcab", disk_bytes=9000 * MB, room_bytes=8000 * MB)
-    sites["n0"] = replace(sites["n0"], room_bytes=room_mb * MB)
+    profiles = profiles_in("abcab", disk_bytes=9000 * MB, room_bytes=8000 * MB)
+    profiles["n0"] = replace(profiles["n0"], room_bytes=room_mb * MB)
     layout = Layout(equal_shards(40, "n0", "n1", "n2"))
-    layout.survey([*sites], sites)
+    layout.survey([*profiles], profiles)
     pursue_goals(draft := PlanDraft(layout, 0.1, goals=["room"]))
     assert {(move.source, move.target, move.reason) for move in draft.moves} == {("n0", "n3", x) for x in reasons}
     assert len(draft.moves) < 10
 
 
 def test_a_drain_leaves_the_zone_only_for_lack_of_room():
-    sites = sites_in("abcab")
-    sites["n3"] = replace(sites["n3"], room_bytes=35 * MB)
-    sites["n4"] = replace(sites["n4"], room_bytes=25 * MB)
-    moves = plan_drain(equal_shards(9, "n0", "n1", "n2"), "n0", [*sites], sites=sites)
+    profiles = profiles_in("abcab")
+    profiles["n3"] = replace(profiles["n3"], room_bytes=35 * MB)
+    profiles["n4"] = replace(profiles["n4"], room_bytes=25 * MB)
+    moves = plan_drain(equal_shards(9, "n0", "n1", "n2"), "n0", [*profiles], profiles=profiles)
     assert [move.target for move in moves] == ["n3"] * 3 + ["n4"] * 2
 
 
 def test_the_copies_of_a_lost_node_spread_over_its_zone_and_make_few_peers():
-    sites = sites_in("abc" * 20)
-    shards, _ = rebalanced(grouped(random.Random(0), sites, 1200), sites)
-    shards = after_moves(shards, plan_drain(shards, "n0", [*sites], sites=sites))
-    assert "n0" not in stored(shards) and {zones_of(shard, sites) for shard in shards} == {3}
+    profiles = profiles_in("abc" * 20)
+    shards, _ = rebalanced(grouped(random.Random(0), profiles, 1200), profiles)
+    shards = after_moves(shards, plan_drain(shards, "n0", [*profiles], profiles=profiles))
+    assert "n0" not in stored(shards) and {zones_of(shard, profiles) for shard in shards} == {3}
     assert max(stored(shards).values()) <= 1.3 * stored(shards).total() / 59 and most_peers(shards) <= PEERS_MAX
 
 
 def test_busy_shards_of_one_copyset_are_swapped_for_quiet_ones_of_another():
     busy, quiet = equal_shards(12, "n0", "n1", "n2", ops_s=1000), equal_shards(24, "n3", "n4", "n5")[12:]
-    shards, _ = rebalanced(busy + quiet, sites_in("abcabc"))
+    shards, _ = rebalanced(busy + quiet, profiles_in("abcabc"))
     assert {*Counter(shard.node for shard in shards if shard.ops_s).values()} == {2}
     assert most_peers(shards) == 2 and max(counts(shards).values()) <= 13
 
@@ -238,7 +245,7 @@ def test_tiny_shards_do_not_move_to_even_out_megabytes():
 
 def test_small_shards_of_unequal_size_are_evened_out_by_size_and_by_number():
     shards = [ShardLoad(number, f"n{number // 8}", MB if number < 4 else 0) for number in range(16)]
-    shards, _ = rebalanced(shards, sites_in("--"))
+    shards, _ = rebalanced(shards, profiles_in("--"))
     assert stored(shards) == {"n0": 2 * MB, "n1": 2 * MB} and max(counts(shards).values()) <= 9
 
 

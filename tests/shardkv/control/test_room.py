@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
-from shardkv.control.planning.sites import NodeSite
 from shardkv.control.status.describe import describe_status
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
@@ -67,8 +67,8 @@ def test_a_repair_that_has_ended_early_says_when_it_continues(state, outcome):
 def test_a_new_node_gets_its_share_of_compressed_shards():
     shards = [ShardLoad(number, "old", SHARD_BYTES, stored_bytes=STORED_BYTES) for number in range(12)]
     disk_bytes = 20 * STORED_BYTES
-    sites = {
-        "old": NodeSite(disk_bytes=disk_bytes, room_bytes=8 * STORED_BYTES, stored_bytes=12 * STORED_BYTES),
-        "new": NodeSite(disk_bytes=disk_bytes, room_bytes=disk_bytes, stored_bytes=0),
+    profiles = {
+        "old": NodeProfile(disk_bytes=disk_bytes, room_bytes=8 * STORED_BYTES, stored_bytes=12 * STORED_BYTES),
+        "new": NodeProfile(disk_bytes=disk_bytes, room_bytes=disk_bytes, stored_bytes=0),
     }
-    assert len(plan_rebalance(shards, [*sites], sites=sites)) == 6
+    assert len(plan_rebalance(shards, [*profiles], profiles=profiles)) == 6

@@ -1,4 +1,4 @@
-"""`NodeSite`: what placement knows about a node. Everything in it is optional, since it may not report."""
+"""`NodeProfile`: what placement knows about a node. Everything in it is optional, since it may not report."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from shardkv.control.shards.node_report import NodeReport
 from shardkv.topology.documents import NodeDocument
 
 
-class NodeSite(msgspec.Struct, frozen=True):
+class NodeProfile(msgspec.Struct, frozen=True):
     """Where a node is, and what its disk can hold."""
 
     zone: str = ""
@@ -22,14 +22,14 @@ class NodeSite(msgspec.Struct, frozen=True):
     """What its own data takes on the disk."""
 
 
-def site_of(node: NodeDocument, report: NodeReport | None) -> NodeSite:
+def profile_of(node: NodeDocument, report: NodeReport | None) -> NodeProfile:
     """Describe a node from its registration and its last report."""
     if report is None:
-        return NodeSite(zone=node.zone, host=node.host)
+        return NodeProfile(zone=node.zone, host=node.host)
     room_bytes = None if report.free_bytes is None else report.free_bytes - report.reserve_bytes
     if report.disk_full:  # a quota or a failing disk leaves free space that cannot be used
         room_bytes = min(0, room_bytes or 0)
-    return NodeSite(
+    return NodeProfile(
         zone=node.zone,
         host=node.host,
         file_system=report.file_system,
