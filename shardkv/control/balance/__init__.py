@@ -1,6 +1,6 @@
 """What the controller starts automatically: moves, splits and merges. See shardkv/control/planning/PLACEMENT.md.
 
-    balance_rest             pauses automatic balance while the cluster is degraded or being upgraded
+    balance_pause            pauses automatic balance while the cluster is degraded or being upgraded
     balancer                 decides when shards move; `shardkv.control.planning` decides which ones, and where to
     live_layout              keeps the planner's layout between steps, so that a step stays short
     split_merge, load_split  start splits and merges; `shardkv.control.state.large_shards` has those for size

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from shardkv.base.units import counted, size_text
-from shardkv.control.balance.balance_rest import UPGRADING, RestCheck, can_move, is_upgrading, unfit_nodes
+from shardkv.control.balance.balance_pause import UPGRADING, PauseCheck, can_move, is_upgrading, unfit_nodes
 from shardkv.control.balance.live_layout import LiveLayout
 from shardkv.control.planning.disks import has_plenty
 from shardkv.control.planning.draft import REASONS, Move
@@ -63,7 +63,7 @@ class Balancer:
 
     def __init__(self) -> None:
         self._layout = LiveLayout()
-        self._rest_check = RestCheck()
+        self._pause_check = PauseCheck()
         self._check_at_ms: int | None = None
         self._uneven_since: dict[str, int] = {}
         """By reason: since when the planner has had moves for it."""
@@ -90,7 +90,7 @@ class Balancer:
         if not self._check(cluster):
             return None
         moves = self._room_moves(cluster, wall_ms)
-        if self._rest_check.reason(cluster):
+        if self._pause_check.reason(cluster):
             self._uneven_since.pop("load", None)  # failovers shift it, and the primaries return by themselves
         elif not moves:
             moves = self._due_moves(cluster, others, wall_ms)
@@ -130,7 +130,7 @@ class Balancer:
         jobs = {job.id: job for job in fresh_splits(topology, wall_ms) if "tail" in job.args and job.done}
         self._placed_tails &= jobs.keys()
         due = [jobs[number] for number in sorted(jobs.keys() - self._placed_tails)]
-        if not due or self._rest_check.reason(cluster) or _was_cancelled(cluster, wall_ms):
+        if not due or self._pause_check.reason(cluster) or _was_cancelled(cluster, wall_ms):
             return []
         if not self._layout.update(cluster):
             return []
@@ -256,8 +256,8 @@ class Balancer:
         return ""
 
     def _disturbance(self, cluster: ClusterState, job: JobDocument) -> str:
-        """Return why a job must rest, as a clause. One that makes room only rests for its own nodes and shards."""
-        reason = self._rest_check.reason(cluster)
+        """Return why a job must pause, as a clause. One that makes room only pauses for its own nodes and shards."""
+        reason = self._pause_check.reason(cluster)
         if not reason or job.args["by"] != ROOM:
             return reason
         if is_upgrading(cluster):

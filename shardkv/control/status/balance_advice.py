@@ -1,10 +1,10 @@
-"""What the status says about automatic balance: where it cannot help, is not turned on, or rests."""
+"""What the status says about automatic balance: where it cannot help, is not turned on, or pauses."""
 
 from collections import Counter
 from collections.abc import Iterator
 
 from shardkv.base.units import time_text
-from shardkv.control.balance.balance_rest import RestCheck, is_upgrading
+from shardkv.control.balance.balance_pause import PauseCheck, is_upgrading
 from shardkv.control.balance.load_split import MOVING_KEYS, PASSING, WIDE_CALLS
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
@@ -31,7 +31,7 @@ def balance_notes(cluster: ClusterState) -> list[str]:
     if _is_undecided(cluster) and not _has_much_data(cluster):
         notes.append(_setting_advice().text)
     nodes = [name for name in cluster.available_nodes() if name not in pinned_nodes(topology)]
-    reason = RestCheck().reason(cluster)
+    reason = PauseCheck().reason(cluster)
     if not reason and (uneven := why_uneven(cluster, cluster.loads(planned=True), nodes, cluster.profiles)):
         notes.append(uneven)
     if not cluster.settings.auto_balance:

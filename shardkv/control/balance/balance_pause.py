@@ -1,4 +1,4 @@
-"""`RestCheck`: whether the cluster is degraded or being upgraded, so that automatic balance must rest.
+"""`PauseCheck`: whether the cluster is degraded or being upgraded, so that automatic balance must pause.
 
 A full disk does not count, and neither do the replicas that fall behind on it: moving shards away is its remedy.
 These moves also continue in a degraded cluster, between the nodes that are fit for them.
@@ -13,7 +13,7 @@ from shardkv.topology.shard_map import ShardMap
 UPGRADING = "the processes run different versions"
 
 
-class RestCheck:
+class PauseCheck:
     """Only remembers which replicas are behind, to spare each check a look at all shards."""
 
     def __init__(self) -> None:
