@@ -42,7 +42,7 @@ class PauseCheck:
         for name, report in reports.items():
             if report.missing:
                 return f"node {name} lacks the data of shards"
-            if _is_short_of_room(report):
+            if _is_short_of_disk_space(report):
                 continue
             if name in behind:
                 return f"replicas on node {name} are not in sync"
@@ -67,7 +67,7 @@ def unfit_nodes(cluster: ClusterState) -> set[str]:
     unfit = {name for link in broken_links(cluster) for name in link}
     for name in cluster.topology.members:
         report = cluster.last_reports[name].report if cluster.is_up(name) else None
-        if report is None or (report.replication.sick and not _is_short_of_room(report)):
+        if report is None or (report.replication.sick and not _is_short_of_disk_space(report)):
             unfit.add(name)
     return unfit
 
@@ -87,6 +87,6 @@ def is_upgrading(cluster: ClusterState) -> bool:
     return len(versions) > 1
 
 
-def _is_short_of_room(report: NodeReport) -> bool:
+def _is_short_of_disk_space(report: NodeReport) -> bool:
     """With twice the reserve, since a node that is being emptied passes in and out of it."""
     return bool(report.disk_full) or (report.free_bytes is not None and report.free_bytes < 2 * report.reserve_bytes)

@@ -89,7 +89,7 @@ class Balancer:
             return _submit(cluster, self._layout.layout, moves, wall_ms)
         if not self._check(cluster):
             return None
-        moves = self._room_moves(cluster, wall_ms)
+        moves = self._full_disk_moves(cluster, wall_ms)
         if self._pause_check.reason(cluster):
             self._uneven_since.pop("load", None)  # failovers shift it, and the primaries return by themselves
         elif not moves:
@@ -148,7 +148,7 @@ class Balancer:
             self._placed_tails.add(job.id)
         return []
 
-    def _room_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
+    def _full_disk_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
         """The moves that relieve a nearly full disk. They wait for nothing, but take back no recent move to it."""
         if all(map(has_plenty, cluster.profiles.values())) or is_upgrading(cluster):
             return []
@@ -251,7 +251,7 @@ class Balancer:
             last = cluster.last_reports.get(move.target)
             if move.shard not in job.done and last is not None and last.report is not None and last.report.disk_full:
                 return f"The disk of node {move.target} is full."
-        if self._check(cluster) and job.args["by"] != ROOM and (urgent := self._room_moves(cluster, wall_ms)):
+        if self._check(cluster) and job.args["by"] != ROOM and (urgent := self._full_disk_moves(cluster, wall_ms)):
             return f"Node {urgent[0].source} needs room first."
         return ""
 
@@ -351,7 +351,7 @@ def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
     first = moves[0]
     match first.reason:
         case "room":
-            room = size_text(max(0, cluster.profiles[first.source].room_bytes or 0))
+            room = size_text(max(0, cluster.profiles[first.source].available_bytes or 0))
             return f"The disk of {first.source} is nearly full: it has room for {room}."
         case "size":
             widest = max(moves, key=lambda move: layout.fill(move.source) - layout.fill(move.target))

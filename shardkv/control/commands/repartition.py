@@ -20,7 +20,7 @@ from shardkv.control.recovery.terms import TERM_GAP_MIN, grant_term, highest_ter
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.shard_changes import next_shard_id
 from shardkv.control.state.job_documents import ENDED, submit_job
-from shardkv.control.state.repartitions import lack_of_room, obstacle, shards_in, source_of
+from shardkv.control.state.repartitions import lack_of_disk_space, obstacle, shards_in, source_of
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import (
     JOBS,
@@ -81,7 +81,7 @@ def _check(cluster: ClusterState, keyspace: str, partition: Partition) -> None:
             raise refusal(InvalidArgument, problem, finish, ", or ", Step("cancel_job", job=job.id), ".")
     if view.partition == partition:
         raise InvalidArgument(f"Keyspace {keyspace!r} is already a {partition} keyspace.")
-    if found := obstacle(topology, keyspace) or lack_of_room(cluster, keyspace):
+    if found := obstacle(topology, keyspace) or lack_of_disk_space(cluster, keyspace):
         raise refusal(InvalidArgument, f"The kind of keyspace {keyspace!r} cannot be changed now.", found)
 
 

@@ -216,12 +216,12 @@ def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
 
 
 def repair_profiles(cluster: ClusterState, node: str) -> dict[str, NodeProfile]:
-    """Return the profiles with the room that the repair of a node may still use."""
+    """Return the profiles with the disk space that the repair of a node may still use."""
     taken, profiles = _repaired_bytes(cluster, node), dict(cluster.profiles)
     for name, profile in cluster.profiles.items():
-        if profile.room_bytes is not None:
+        if profile.available_bytes is not None:
             profiles[name] = replace(
-                profile, room_bytes=(profile.room_bytes - taken[name]) // 2
+                profile, available_bytes=(profile.available_bytes - taken[name]) // 2
             )  # the rest is to compact
     return profiles
 

@@ -70,7 +70,7 @@ class RepartitionSteps(JobTxn):
         self._builder.put(f"{KEYSPACES}{keyspace.name}", replace(keyspace, repartition=None))
 
     def _final_problem(self, name: str) -> Advice | None:
-        return repartitions.obstacle(self._topology, name) or repartitions.lack_of_room(self._cluster, name)
+        return repartitions.obstacle(self._topology, name) or repartitions.lack_of_disk_space(self._cluster, name)
 
     def _other_job(self, name: str) -> Advice | None:
         """A drop or a change of replicas goes first: after the switch, it would fail."""

@@ -14,7 +14,7 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed, copies_of, majority, with_learners, without_followers
 from shardkv.control.state.job_documents import ACTIVE, new_job
 from shardkv.control.state.keyspaces import active_nodes
-from shardkv.control.state.replica_status import more_nodes, room_problem, waiting_for
+from shardkv.control.state.replica_status import disk_space_problem, more_nodes, waiting_for
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import KEYSPACES, NODES, SHARDS, WANTED, PlannedMove, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, node_addition, refusal
@@ -122,13 +122,13 @@ def adjust_replicas(
                 if added := _additions(cluster, layout, shard, replicas):
                     _grow(cluster, builder, shard, added)
                 else:
-                    problem = problem or _no_room(cluster, layout, shard)
+                    problem = problem or _no_disk_space(cluster, layout, shard)
         if shard.id in cluster.reserved:
             if builder.is_full:
                 break
         elif not problem and (absent := next(filter(cluster.is_unreachable, shard.holders), None)):
             problem = waiting_for(absent)
-    return problem or unchecked or room_problem(cluster, shards)
+    return problem or unchecked or disk_space_problem(cluster, shards)
 
 
 def layout_of(cluster: ClusterState, keyspace: str, replicas: int) -> Layout:
@@ -153,7 +153,7 @@ def _additions(cluster: ClusterState, layout: Layout, shard: ShardDocument, repl
     return [*load.holders[len(before.holders) :]]
 
 
-def _no_room(cluster: ClusterState, layout: Layout, shard: ShardDocument) -> Advice:
+def _no_disk_space(cluster: ClusterState, layout: Layout, shard: ShardDocument) -> Advice:
     node = min((name for name in layout.shares if name not in shard.holders), key=lambda n: layout.disks.spare(n, 0))
     problem = f"Node {node} may have no room for its replica of shard {shard.id}. "
     return advice(problem, Step("free_disk", [node]), ", or ", node_addition(cluster.topology), ".")

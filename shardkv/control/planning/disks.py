@@ -1,4 +1,4 @@
-"""`Disks`: the capacity of each node, and the room that is left on its file system while moves are planned.
+"""`Disks`: the capacity of each node, and the disk space that is left on its file system while moves are planned.
 
 All sizes here are bytes on disk, after compression.
 """
@@ -19,17 +19,17 @@ AMPLE = 0.20
 
 def has_plenty(profile: NodeProfile) -> bool:
     """Whether a node is far from its reserve, whatever it stores."""
-    return profile.room_bytes is None or (
-        profile.disk_bytes is not None and profile.room_bytes > AMPLE * profile.disk_bytes
+    return profile.available_bytes is None or (
+        profile.disk_bytes is not None and profile.available_bytes > AMPLE * profile.disk_bytes
     )
 
 
 @dataclass(slots=True)
 class PlannedDisk:
     nodes: list[str] = field(default_factory=list)
-    room: float = float("inf")
+    available: float = float("inf")
     space: float = 0.0
-    """What the cluster can store there: its data and the room. Other data on the disk does not count."""
+    """What the cluster can store there: its data and the available space. Other data on the disk does not count."""
 
 
 class Disks:
@@ -49,16 +49,16 @@ class Disks:
             identity = (profile.host, profile.file_system) if profile.file_system else (name,)
             system = self.of[name] = by_identity.setdefault(identity, PlannedDisk())
             system.nodes.append(name)
-            if profile.room_bytes is not None:
-                system.room = min(system.room, profile.room_bytes)
+            if profile.available_bytes is not None:
+                system.available = min(system.available, profile.available_bytes)
         self.systems = [*by_identity.values()]
         known: dict[str, float] = {}
         for system in self.systems:
             size = max(own[name].disk_bytes or 0 for name in system.nodes)
-            if system.room < float("inf"):
+            if system.available < float("inf"):
                 there = (own[name].stored_bytes or stored.get(name, 0) - arriving.get(name, 0) for name in system.nodes)
-                space = system.room + sum(there)
-                system.room -= sum(arriving.get(name, 0) for name in system.nodes)
+                space = system.available + sum(there)
+                system.available -= sum(arriving.get(name, 0) for name in system.nodes)
                 system.space = max(0, min(space, size) if size > 0 else space)
             if any(own[name].disk_bytes is not None for name in system.nodes):
                 known |= dict.fromkeys(system.nodes, max(size, 1) / len(system.nodes))
@@ -69,14 +69,14 @@ class Disks:
     def spare(self, node: str, part: float) -> float:
         """Return the bytes that a node can take before less than this part of its space is free."""
         system = self.of[node]
-        return system.room - part * system.space
+        return system.available - part * system.space
 
     def takes(self, node: str, size: int, part: float = 0.0, *, source: str = "") -> bool:
         """Whether a copy fits and leaves this part free. One that comes from the same file system only needs to fit."""
         system = self.of[node]
-        spare = system.room if system is self.of.get(source) else system.room - part * system.space
+        spare = system.available if system is self.of.get(source) else system.available - part * system.space
         return spare > 0 and spare >= size
 
     def add(self, node: str, size: int) -> None:
         if node in self.of:
-            self.of[node].room -= size
+            self.of[node].available -= size

@@ -150,7 +150,7 @@ class PlanDraft:
             pairs.append((source, target))
         return [*pairs, *zip(sources, targets, strict=True)]
 
-    def has_room(self, shard: ShardLoad, pairs: list[tuple[str, str]], part: float) -> bool:
+    def has_disk_space(self, shard: ShardLoad, pairs: list[tuple[str, str]], part: float) -> bool:
         """Whether each target of these moves takes the shard, and keeps this part of its space free."""
         disks = self.layout.disks
         systems = [disks.of[target] for _, target in pairs]

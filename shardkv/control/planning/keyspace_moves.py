@@ -178,6 +178,6 @@ def may_move(draft: PlanDraft, shard: ShardLoad, source: str, target: str) -> bo
         and may_leave(draft, origin, source, target)
         and draft.layout.keeps_parts(shard, [source], [target])
         and not exceeds_peers(draft, replaced(origin, source, target))
-        and draft.has_room(shard, pairs, AMPLE)
+        and draft.has_disk_space(shard, pairs, AMPLE)
         and not draft.overloads(shard, pairs)
     )

@@ -50,7 +50,7 @@ class ShardLoad(msgspec.Struct, frozen=True):
 
     @property
     def disk_bytes(self) -> int:
-        """The room that a copy needs. If its node does not report that, the estimate errs on the safe side."""
+        """The disk space that a copy needs. If its node does not report that, the estimate errs on the safe side."""
         return self.bytes if self.stored_bytes is None else self.stored_bytes
 
     @property
@@ -147,7 +147,7 @@ class Layout:
                 self.crowded.pop(shard.copyset, None)
 
     def change(self, shard: ShardLoad) -> None:
-        """Plan a shard onto other nodes. Unlike `put`, this uses up room."""
+        """Plan a shard onto other nodes. Unlike `put`, this uses up disk space."""
         before = self.shards.get(shard.shard)
         for node in before.holders if before is not None else ():
             self.disks.add(node, -shard.disk_bytes)
@@ -209,7 +209,7 @@ class Layout:
     ) -> bool:
         """Set the nodes that can take copies, and share out what they hold. Return whether the nodes have changed.
 
-        `pending`: moves that the shards include, but that the room in `profiles` does not show yet.
+        `pending`: moves that the shards include, but that the disk space in `profiles` does not show yet.
         """
         spread, before = Spread(profiles or {}, nodes), self.spread
         has_changed = (spread.nodes, spread.zone, spread.host) != (before.nodes, before.zone, before.host)

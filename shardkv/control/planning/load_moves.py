@@ -127,5 +127,5 @@ def _is_acceptable(draft: PlanDraft, plan: list[_Relocation], primary: str) -> b
             draft.is_relief or abs(layout.fill(name, added) - 1) <= max(draft.slack, abs(layout.fill(name) - 1))
             for name, added in weights.items()
         )
-        and all(draft.has_room(shard, pairs, AMPLE) for shard, pairs in plan)
+        and all(draft.has_disk_space(shard, pairs, AMPLE) for shard, pairs in plan)
     )

@@ -16,7 +16,7 @@ class NodeProfile(msgspec.Struct, frozen=True):
     """Nodes of a host with the same value share their space. Empty: it is not known to share it."""
     disk_bytes: int | None = None
     """Size of its file system, without the reserve."""
-    room_bytes: int | None = None
+    available_bytes: int | None = None
     """Free space above the reserve. Negative once the reserve is in use."""
     stored_bytes: int | None = None
     """What its own data takes on the disk."""
@@ -26,14 +26,14 @@ def profile_of(node: NodeDocument, report: NodeReport | None) -> NodeProfile:
     """Describe a node from its registration and its last report."""
     if report is None:
         return NodeProfile(zone=node.zone, host=node.host)
-    room_bytes = None if report.free_bytes is None else report.free_bytes - report.reserve_bytes
+    available_bytes = None if report.free_bytes is None else report.free_bytes - report.reserve_bytes
     if report.disk_full:  # a quota or a failing disk leaves free space that cannot be used
-        room_bytes = min(0, room_bytes or 0)
+        available_bytes = min(0, available_bytes or 0)
     return NodeProfile(
         zone=node.zone,
         host=node.host,
         file_system=report.file_system,
         disk_bytes=None if report.disk_bytes is None else max(1, report.disk_bytes - report.reserve_bytes),
-        room_bytes=room_bytes,
+        available_bytes=available_bytes,
         stored_bytes=report.stored_bytes,
     )

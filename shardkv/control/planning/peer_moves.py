@@ -59,7 +59,7 @@ def _rehome(draft: PlanDraft, shard: ShardLoad, homes: dict[str, list[Copyset]])
             ranked.append((max(targets) > 1 + draft.slack / 2, len(targets), sum(targets) - sum(sources), destination))
     for *_, destination in sorted(ranked):
         pairs = draft.pairs(shard, destination)
-        if draft.has_room(shard, pairs, AMPLE):
+        if draft.has_disk_space(shard, pairs, AMPLE):
             draft.move(shard, pairs, "peers")
             return True
     return False

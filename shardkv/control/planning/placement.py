@@ -117,7 +117,7 @@ def empty_layout(nodes: Sequence[str], profiles: Mapping[str, NodeProfile], *, s
     layout = Layout()
     layout.survey(nodes, profiles)
     if sum(layout.disks.takes(name, 0) for name in nodes) < replicas:
-        layout.survey(nodes, {name: replace(profile, room_bytes=None) for name, profile in profiles.items()})
+        layout.survey(nodes, {name: replace(profile, available_bytes=None) for name, profile in profiles.items()})
     weight = shards * layout.unit
     layout.share_out(Counter({replicas: weight}), replicas * weight)
     return layout

@@ -23,7 +23,7 @@ from shardkv.control.planning.node_profiles import NodeProfile
 from shardkv.control.planning.part_moves import give_parts
 from shardkv.control.planning.peer_moves import find_backbone, tidy_peers
 from shardkv.control.planning.size_moves import even_sizes
-from shardkv.control.planning.urgent_moves import make_room, separate
+from shardkv.control.planning.urgent_moves import relieve_full_disks, separate
 from shardkv.public import public
 from shardkv.topology.documents import PlannedMove
 
@@ -161,7 +161,7 @@ def plan_rebalance(
     Shards on other nodes and those in `leave_out` do not move. `only_to`: move shards only to these new nodes.
     They take turns, so what one takes beyond its share can go to another. A large plan may serve only the first ones.
     Small range keyspaces, which no automatic move evens out, also fill the other nodes, except those that are `pinned`.
-    `pending`: moves that `shards` include, but that the room in `profiles` does not show yet.
+    `pending`: moves that `shards` include, but that the disk space in `profiles` does not show yet.
     """
     layout = Layout(shards)
     layout.survey(nodes, profiles, pending)
@@ -207,7 +207,7 @@ def pursue_goals(draft: PlanDraft) -> None:
     if "zone" in draft.goals:
         separate(draft)
     if "room" in draft.goals:
-        make_room(draft)
+        relieve_full_disks(draft)
     if draft.only_to is not None:
         give_parts(draft)
         spread_keyspaces(draft)

@@ -198,7 +198,7 @@ def _pick(
     shards = (shard for shard in shards if draft.layout.keeps_parts(shard, sources, targets))
     for shard in islice(shards, SHARDS):
         pairs = draft.pairs(shard, destination)
-        if draft.has_room(shard, pairs, AMPLE) and not draft.overloads(shard, pairs):
+        if draft.has_disk_space(shard, pairs, AMPLE) and not draft.overloads(shard, pairs):
             return shard, pairs
     return None
 

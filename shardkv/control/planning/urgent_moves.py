@@ -42,11 +42,11 @@ def _separate(draft: PlanDraft, shard: ShardLoad) -> None:
             return
 
 
-def make_room(draft: PlanDraft) -> None:
+def relieve_full_disks(draft: PlanDraft) -> None:
     """Move shards off the file systems that near their reserve, the fullest first."""
     disks = draft.layout.disks
     low = [system for system in disks.systems if disks.spare(system.nodes[0], LOW) <= 0]
-    for system in sorted(low, key=lambda each: each.room):
+    for system in sorted(low, key=lambda each: each.available):
         if not draft.is_over and not draft.has_given_up("room", system.nodes[0]):
             planned = len(draft.moves)
             _relieve(draft, system)

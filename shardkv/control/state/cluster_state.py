@@ -221,7 +221,7 @@ class ClusterState:
         return report.bytes if report is not None else 0
 
     def disk_bytes_of(self, shard: ShardDocument) -> int:
-        """Return the room that a copy of a shard needs."""
+        """Return the disk space that a copy of a shard needs."""
         return self.load_of(shard).disk_bytes
 
     def in_sync(self, shard: ShardDocument) -> list[str]:

@@ -60,7 +60,9 @@ def due_splits(
             limit = limits.shared_bytes(shard.keyspace)
         if report.bytes < limit or shard.id in reserved or _awaits_replica(cluster, shard, general):
             continue
-        if (not limits.has_grown or has_room(cluster, [shard.id])) and (place := split_place(cluster, shard, general)):
+        if (not limits.has_grown or has_disk_space(cluster, [shard.id])) and (
+            place := split_place(cluster, shard, general)
+        ):
             yield {"shard": shard.id, "reason": f"Shard {shard.id} has grown to {size_text(report.bytes)}."} | place
 
 
@@ -166,15 +168,15 @@ def reserved_shards(cluster: ClusterState, wall_ms: int) -> set[int]:
     return reserved
 
 
-def has_room(cluster: ClusterState, numbers: list[int]) -> bool:
+def has_disk_space(cluster: ClusterState, numbers: list[int]) -> bool:
     """Whether these shards can be rewritten without filling a disk. Grown shards are far larger than its reserve."""
     shards = [cluster.topology.shards[number] for number in numbers if number in cluster.topology.shards]
     # Each job holds a second copy of its shards, and compactions continue beside them.
     needed_bytes = (JOBS_MAX + 1) * sum(map(cluster.disk_bytes_of, shards))
-    rooms = (
-        cluster.profiles[name].room_bytes for shard in shards for name in shard.holders if name in cluster.profiles
+    available = (
+        cluster.profiles[name].available_bytes for shard in shards for name in shard.holders if name in cluster.profiles
     )
-    return all(room_bytes is None or room_bytes >= needed_bytes for room_bytes in rooms)
+    return all(available_bytes is None or available_bytes >= needed_bytes for available_bytes in available)
 
 
 def _awaits_replica(cluster: ClusterState, shard: ShardDocument, split_bytes: int) -> bool:

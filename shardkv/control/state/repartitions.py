@@ -24,7 +24,7 @@ lazy from shardkv.control.state.cluster_state import ClusterState
 
 RANGE_SHARDS_MAX = 256
 """The bounds of the new range shards must fit into one document. Later splits of range shards are cheap."""
-ROOM_FACTOR = 1.25
+DISK_SPACE_FACTOR = 1.25
 """The copy needs more than its final size, for its log and its compactions."""
 
 
@@ -62,7 +62,7 @@ def new_shard_count(cluster: ClusterState, keyspace: str, partition: Partition) 
     return min(RANGE_SHARDS_MAX, max(1, ceil(2 * size / split_bytes)))
 
 
-def lack_of_room(cluster: ClusterState, keyspace: str) -> Advice | None:
+def lack_of_disk_space(cluster: ClusterState, keyspace: str) -> Advice | None:
     """Return which node has no room for its share of what is still to be copied, or None."""
     topology, nodes = cluster.topology, cluster.available_nodes()
 
@@ -71,12 +71,12 @@ def lack_of_room(cluster: ClusterState, keyspace: str) -> Advice | None:
 
     attempt = topology.repartitions.get(keyspace)
     left_bytes = max(0, disk_bytes(keyspace) - (disk_bytes(attempt.staging) if attempt else 0))
-    share = left_bytes * ROOM_FACTOR * topology.keyspace_documents[keyspace].replicas / max(1, len(nodes))
+    share = left_bytes * DISK_SPACE_FACTOR * topology.keyspace_documents[keyspace].replicas / max(1, len(nodes))
     for disk in Disks(cluster.profiles, nodes, {}, {}).systems:
-        if disk.room <= (needed := ceil(share * len(disk.nodes))):
+        if disk.available <= (needed := ceil(share * len(disk.nodes))):
             return advice(
                 f"A second copy of keyspace {keyspace!r} needs {size_text(needed)} more on the disk of node "
-                f"{disk.nodes[0]}, which has room for {size_text(max(0, int(disk.room)))}. ",
+                f"{disk.nodes[0]}, which has room for {size_text(max(0, int(disk.available)))}. ",
                 (Step("free_disk", disk.nodes[:1]), ", or ", node_addition(topology), "."),
             )
     return None

@@ -128,7 +128,7 @@ def more_nodes(cluster: ClusterState) -> Advice:
     return advice(*((Step("start", stopped), ", or ") if stopped else ()), node_addition(cluster.topology), ".")
 
 
-def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advice | None:
+def disk_space_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advice | None:
     """Name a node that may have no room for a replica that it must fetch, if there is one."""
     for shard in shards:
         for node in (each.node for each in shard.replicas if not each.in_sync and cluster.is_up(each.node)):

@@ -13,13 +13,13 @@ from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.keyspaces import may_be_launched
 from shardkv.control.state.links import witnesses
 from shardkv.control.state.replica_status import (
+    disk_space_problem,
     drift_advice,
     has_user_data,
     keyspace_advice,
     listed,
     only_copies,
     outage_advice,
-    room_problem,
     unknown_shards,
 )
 from shardkv.control.state.shard_sizes import grown_split_bytes
@@ -40,7 +40,7 @@ from shardkv.topology.history import OUTDATED_HINT
 from shardkv.topology.remedies import Advice, Step, advice, advice_of, node_addition
 lazy from shardkv.control.status.status import Job, Node, Process, Status
 
-ROOM_SHARE_MIN = 0.1
+FREE_SHARE_MIN = 0.1
 """The share of a disk that should be free, above its reserve."""
 PLENTY_BYTES = 10**10
 """This much room is enough for nodes that use less, also on a large disk that others have filled."""
@@ -62,7 +62,7 @@ def advise(cluster: ClusterState, status: Status, launcher: LauncherReport | Non
     launched = [*launcher_findings(launcher)] if launcher is not None else []
     crashing = {each.subject for each in launched if each.code == "crash_loop"}  # one more restart would not help
     covered += [each for each in processes if each.name in crashing] + [each for each in nodes if each.name in crashing]
-    no_room = room_problem(cluster, (shard for shard in cluster.topology.shards.values() if not shard.dropped))
+    no_room = disk_space_problem(cluster, (shard for shard in cluster.topology.shards.values() if not shard.dropped))
     return [
         *(finding("store_unreachable", "", each) for each in _store_advice(cluster, store_problem, processes)),
         *coded("store_alarm", sorted({process.alarm for process in processes if process.alarm})),
@@ -349,7 +349,7 @@ def _warning(cluster: ClusterState, reports: list[NodeReport]) -> Advice | None:
         return None
     reserve = max(report.reserve_bytes for report in reports)
     used = sum(_used_bytes(report) for report in reports)
-    if free - reserve >= min(ROOM_SHARE_MIN * size, max(PLENTY_BYTES, used)):
+    if free - reserve >= min(FREE_SHARE_MIN * size, max(PLENTY_BYTES, used)):
         return None
     names = [report.name for report in reports]
     history = sum(report.history_bytes for report in reports)

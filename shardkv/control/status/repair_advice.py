@@ -18,7 +18,7 @@ from shardkv.topology.remedies import Advice, Step, advice, node_addition
 
 def repair_advice(cluster: ClusterState) -> Iterator[Advice]:
     for node, shards in _due_repairs(cluster):
-        if no_room := _room_advice(cluster, node, shards):
+        if no_room := _disk_space_advice(cluster, node, shards):
             yield no_room
         elif job := _abandoned_job(cluster, node):
             outcome = "was cancelled." if job.state == "cancelled" else f"has failed: {job.problem}"
@@ -60,7 +60,7 @@ def _due_repairs(cluster: ClusterState) -> Iterator[tuple[str, list[ShardDocumen
                 yield node, sorted(shards, key=lambda shard: shard.id)
 
 
-def _room_advice(cluster: ClusterState, node: str, shards: list[ShardDocument]) -> Advice | None:
+def _disk_space_advice(cluster: ClusterState, node: str, shards: list[ShardDocument]) -> Advice | None:
     available = cluster.available_nodes()
     disks = Disks(repair_profiles(cluster, node), available, stored={}, arriving={})
     roomiest_first = Spread(cluster.profiles, sorted(available, key=lambda name: -disks.spare(name, 0)))

@@ -68,7 +68,7 @@ def with_room(profiles, shards):
     for name, size in stored(shards).items():
         used[profiles[name].file_system or name] += size
     return {
-        name: replace(profile, room_bytes=profile.disk_bytes - used[profile.file_system or name])
+        name: replace(profile, available_bytes=profile.disk_bytes - used[profile.file_system or name])
         if profile.disk_bytes
         else profile
         for name, profile in profiles.items()
@@ -86,7 +86,7 @@ def rebalanced(shards, profiles):
         assert zones_of(by_id[move.shard], profiles) >= zones_of(shard, profiles)
     shards = [*by_id.values()]
     for name, profile in with_room(profiles, shards).items():
-        assert profile.room_bytes is None or profile.room_bytes >= min(0, before[name].room_bytes)
+        assert profile.available_bytes is None or profile.available_bytes >= min(0, before[name].available_bytes)
     return shards, sum(move.bytes for move in moves)
 
 
@@ -198,8 +198,8 @@ def test_disks_are_filled_alike_and_nodes_on_one_count_together():
 @pytest.mark.parametrize(("room_mb", "reasons"), [(-5, {"room"}), (30, {"room"}), (60, set())])
 def test_shards_leave_a_disk_that_nears_its_reserve(room_mb, reasons):
     """Other data fills the disk of n0. Only a node of the same zone may take over."""
-    profiles = profiles_in("abcab", disk_bytes=9000 * MB, room_bytes=8000 * MB)
-    profiles["n0"] = replace(profiles["n0"], room_bytes=room_mb * MB)
+    profiles = profiles_in("abcab", disk_bytes=9000 * MB, available_bytes=8000 * MB)
+    profiles["n0"] = replace(profiles["n0"], available_bytes=room_mb * MB)
     layout = Layout(equal_shards(40, "n0", "n1", "n2"))
     layout.survey([*profiles], profiles)
     pursue_goals(draft := PlanDraft(layout, 0.1, goals=["room"]))
@@ -209,8 +209,8 @@ def test_shards_leave_a_disk_that_nears_its_reserve(room_mb, reasons):
 
 def test_a_drain_leaves_the_zone_only_for_lack_of_room():
     profiles = profiles_in("abcab")
-    profiles["n3"] = replace(profiles["n3"], room_bytes=35 * MB)
-    profiles["n4"] = replace(profiles["n4"], room_bytes=25 * MB)
+    profiles["n3"] = replace(profiles["n3"], available_bytes=35 * MB)
+    profiles["n4"] = replace(profiles["n4"], available_bytes=25 * MB)
     moves = plan_drain(equal_shards(9, "n0", "n1", "n2"), "n0", [*profiles], profiles=profiles)
     assert [move.target for move in moves] == ["n3"] * 3 + ["n4"] * 2
 

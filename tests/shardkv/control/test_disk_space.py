@@ -68,7 +68,7 @@ def test_a_new_node_gets_its_share_of_compressed_shards():
     shards = [ShardLoad(number, "old", SHARD_BYTES, stored_bytes=STORED_BYTES) for number in range(12)]
     disk_bytes = 20 * STORED_BYTES
     profiles = {
-        "old": NodeProfile(disk_bytes=disk_bytes, room_bytes=8 * STORED_BYTES, stored_bytes=12 * STORED_BYTES),
-        "new": NodeProfile(disk_bytes=disk_bytes, room_bytes=disk_bytes, stored_bytes=0),
+        "old": NodeProfile(disk_bytes=disk_bytes, available_bytes=8 * STORED_BYTES, stored_bytes=12 * STORED_BYTES),
+        "new": NodeProfile(disk_bytes=disk_bytes, available_bytes=disk_bytes, stored_bytes=0),
     }
     assert len(plan_rebalance(shards, [*profiles], profiles=profiles)) == 6
