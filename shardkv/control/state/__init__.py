@@ -9,7 +9,6 @@
     shard_sizes                    the sizes at which shards are split and merged
     large_shards, uneven_nodes     which shards are too large, and why some cannot be shared
     first_splits                   the splits that give each node a part of a small range keyspace
-    gathering                      whether the primaries belong on few nodes now
     links                          which running nodes cannot reach each other
     busy_shards, balance_holds     what automatic balance should move, and what it must leave alone
 

@@ -15,7 +15,6 @@ from shardkv.control.planning.node_profiles import NodeProfile, profile_of
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
 from shardkv.control.state.balance_holds import pinned_nodes
-from shardkv.control.state.gathering import is_gathered
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument
@@ -324,3 +323,8 @@ class ClusterState:
         """Reserve shards and nodes for a change that starts in this tick."""
         self.reserved |= {shard.id for shard in shards}
         self.changes_by_node.update(nodes)
+
+
+def is_gathered(topology: Topology) -> bool:
+    """Return whether the primaries are gathered now. ../jobs/gathering.py decides that, and stores it."""
+    return topology.gathering.is_gathered and topology.settings.gather_primaries

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from shardkv.control.state.balance_holds import pinned_shards, shards_of
-from shardkv.control.state.gathering import is_gathered
+from shardkv.control.state.cluster_state import is_gathered
 from shardkv.servers.metadata import control_loop
 from shardkv_node.shard_changes import shard_reporter
 from tests.simulation.world import scheduler
