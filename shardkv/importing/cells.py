@@ -73,7 +73,7 @@ _NEEDS_INNER_MARK = {
 Each starts with a set of characters, which `re` finds far faster than one of two alternatives."""
 _STARTS_TEXT = re.compile(f"{TEXT_MARK}|{_FORMULA.pattern}")
 _STARTS_OTHER = re.compile(rf"(?!(?a:{_NUMBER.pattern})\Z)(?:{_STARTS_TEXT.pattern})")
-"""Both match the cells that may need a mark in front: those of texts, and those of other values."""
+"""_STARTS_TEXT and this match the cells that may need a mark in front: those of texts, and those of other values."""
 _MAY_START_FORMULA = re.compile(rf"\0[{TEXT_MARK}\s{_SIGNS}]")
 """Searches cells that each follow a zero byte."""
 _SWAP_MARKS = str.maketrans(",.", ".,")

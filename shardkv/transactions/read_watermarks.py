@@ -33,9 +33,9 @@ class AttemptMoment:
     first_keys: int = 0
     """The number of the footprint's first keys that show this moment."""
     pages: int = 0
-    """So do this many pages."""
+    """The number of pages that show this moment."""
     versions: dict[bytes, int] = field(default_factory=dict)
-    """And so do these rows."""
+    """The versions of further rows that show this moment."""
 
     def follows(self, period: int, generation: int, last_change: int) -> bool:
         """Return whether the last change of an absent key or a range was before it."""

@@ -30,7 +30,7 @@ from shardkv.wire.watch import WatchPage
 CONNECT_TIMEOUT_S = 3.0
 """The timeout of one attempt to reconnect. A poll may take this much longer than its `wait`."""
 REPLACEABLE_SILENCE_S = 2.0
-"""Instead of `silence_timeout_ms`, if another router could answer."""
+"""The silence timeout in place of `silence_timeout_ms`, if another router could answer."""
 
 
 @public("shardkv")

@@ -91,7 +91,7 @@ class ServerHandshake:
         self.is_stranger = may_use_account and not (self._serves_all_accounts or is_own_account(self.account))
         """Whether the peer needs a login or the secret only because of its account."""
         self.lacks_tls = rules.requires_tls and not self._uses_socket and not self.link.fingerprint
-        """Such a peer can only ask for the path of the Unix socket."""
+        """Whether the peer lacks the required TLS. It can then only ask for the path of the Unix socket."""
         self.user = ""
         self.credential: Credential | None = None
         """What the peer logged in with. It has the rights of `user` as long as this stays valid."""
