@@ -1,4 +1,4 @@
-"""Names in the source lead somewhere: a class name to one class, and a file name in a comment to a file."""
+"""Words in the source lead somewhere: a class name to one class, a file name to a file, a docstring to its subject."""
 
 import re
 from collections import defaultdict
@@ -10,6 +10,11 @@ ROOT = Path(__file__).resolve().parents[1]
 SOURCES = ("shardkv", "node/shardkv_node", "router/shardkv_router")
 GENERATED = {FOLDER / twin for twin in TWINS}
 FILE_NAME = re.compile(r"(?<=[ (`])[\w./]+\.py\b")
+NO_SUBJECT = re.compile(
+    r'^ *r?"""(?:Of|Its?|They|Their|Th[eo]se|That|Both|Such|Also|And|But|Or|Instead|Likewise|If so|As (?:in|of|for)'
+    r"|(?:Do t|T)he same)[ ,:.].*",
+    re.MULTILINE,
+)
 
 
 def files_by_class_name():
@@ -52,3 +57,13 @@ def test_docstrings_and_comments_name_only_files_that_exist():
         if name not in endings and not (ROOT / path.parent / name).exists()
     ]
     assert stale == []
+
+
+def test_no_docstring_starts_with_a_word_that_points_elsewhere():
+    found = [
+        f"{path.relative_to(ROOT)}: {line.strip()}"
+        for folder in SOURCES
+        for path in sorted((ROOT / folder).rglob("*.py"))
+        for line in NO_SUBJECT.findall(path.read_text())
+    ]
+    assert not found, "Start with a noun or an imperative, so that the docstring can be read alone."
