@@ -19,7 +19,7 @@ These count only where a bound names them:
 from collections import Counter
 from math import ceil, inf
 
-from tests.cluster.costs.meter import CACHE, CONNECTIONS, FULL_CACHE, GROUP_ROWS, MEMTABLE
+from tests.cluster.costs.meter import CACHE, CONNECTIONS, DISK, FULL_CACHE, GROUP_ROWS, MEMTABLE, Setup
 
 COLUMNS = ("routed", "requests", "blocks", "bytes", "fetched", "decoded", "syncs", "batched")
 BLOCK_BYTES = 3 * 1024
@@ -284,3 +284,27 @@ WRITES = {
 """Measured last, since they bring rows back into the memtable."""
 
 CALLS = READS | SHARED_READS | WRITES
+
+NOTICED_BY = {
+    "filters": ("absent keys", CACHE, "blocks"),
+    "cache of rows": ("reading transaction", CACHE, "blocks"),
+    "cache of blocks": ("prefix", CACHE, "blocks"),
+    "cache of filters and indexes": ("batch", DISK, "indexes"),
+    "packed indexes": ("batch", FULL_CACHE, "indexes"),
+    "places of scans": ("full scan", FULL_CACHE, "blocks"),
+    "end of the read-ahead": ("prefix", DISK, "fetched"),
+    "cursors of scans": ("prefix", CACHE, "batched"),
+    "direct rows": ("batch", CACHE, "routed"),
+    "direct pages": ("first rows", CACHE, "routed"),
+    "direct pages of one shard": ("prefix", CACHE, "routed"),
+    "gets at once": ("get", CACHE, "queued"),
+    "joins in the client": ("gets of tasks", CACHE, "requests"),
+    "joins in the router": ("batches of tasks, routed", CACHE, "requests"),
+    "combined pipelines": ("pipelines of SETs", CACHE, "records"),
+    "group commit": ("increments of tasks", CACHE, "syncs"),
+    "coalesced commands": ("GETs of connections", CACHE, "routed"),
+    "mixed commit groups": ("MULTIs with one counter", CACHE, "routed"),
+    "commit groups": ("APPENDs to one key", CACHE, "syncs"),
+}
+"""By accelerator: the call, the place of its rows, and the column."""
+NOTICED_IN = {"direct pages of one shard": Setup("range", 2), "places of scans": Setup(shards=128)}

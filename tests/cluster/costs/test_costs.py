@@ -7,8 +7,8 @@ import pytest
 
 from shardkv.base import no_wait
 from shardkv.client.aio.flow import windows
-from tests.cluster.costs.meter import CACHE, DISK, FULL_CACHE, PLACES, Setup, Site, metered_cluster
-from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARED_READS, WRITES
+from tests.cluster.costs.meter import CACHE, PLACES, Setup, Site, metered_cluster
+from tests.cluster.costs.table import CALLS, COLUMNS, NOTICED_BY, NOTICED_IN, PASSED_SHARE, READS, SHARED_READS, WRITES
 from tests.worlds.metered_server import ACCELERATORS
 from tests.worlds.waiting import until
 
@@ -27,29 +27,6 @@ SETUPS = [
     Setup("tags", 4, replicas=3, is_secure=True, is_asyncio=True),
     Setup("range", 4, replicas=3, value_bytes=LARGE, is_secure=True),
 ]
-NOTICED_BY = {
-    "filters": ("absent keys", CACHE, "blocks"),
-    "cache of rows": ("reading transaction", CACHE, "blocks"),
-    "cache of blocks": ("prefix", CACHE, "blocks"),
-    "cache of filters and indexes": ("batch", DISK, "indexes"),
-    "packed indexes": ("batch", FULL_CACHE, "indexes"),
-    "places of scans": ("full scan", FULL_CACHE, "blocks"),
-    "end of the read-ahead": ("prefix", DISK, "fetched"),
-    "cursors of scans": ("prefix", CACHE, "batched"),
-    "direct rows": ("batch", CACHE, "routed"),
-    "direct pages": ("first rows", CACHE, "routed"),
-    "direct pages of one shard": ("prefix", CACHE, "routed"),
-    "gets at once": ("get", CACHE, "queued"),
-    "joins in the client": ("gets of tasks", CACHE, "requests"),
-    "joins in the router": ("batches of tasks, routed", CACHE, "requests"),
-    "combined pipelines": ("pipelines of SETs", CACHE, "records"),
-    "group commit": ("increments of tasks", CACHE, "syncs"),
-    "coalesced commands": ("GETs of connections", CACHE, "routed"),
-    "mixed commit groups": ("MULTIs with one counter", CACHE, "routed"),
-    "commit groups": ("APPENDs to one key", CACHE, "syncs"),
-}
-"""By accelerator: the call, the place of its rows, and the column."""
-NOTICED_IN = {"direct pages of one shard": Setup("range", 2), "places of scans": Setup(shards=128)}
 
 
 @pytest.fixture(scope="module")
