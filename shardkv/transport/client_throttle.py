@@ -1,8 +1,10 @@
-"""`Throttle`: a client or router keeps back the requests that an overloaded node would only refuse.
+"""`Throttle`: a router keeps back the scans and counts that an overloaded node would only refuse.
 
 Reading and refusing a request costs a node CPU time too. At five times its capacity, little would be left for the work.
 So while a node reports a lasting overload, it gets only a multiple of what it answers. Those are the requests that it
 would start first, by `rank_of`, so the parts of a call stay together. The others get its `refusal` from the sender.
+
+An `AsyncClient` needs no throttle, since its windows shrink when a node refuses requests.
 
 Invariant: it ends with the timeout of the last request that the node has refused, so it cannot outlast a burst.
 
@@ -13,7 +15,7 @@ import asyncio
 
 from shardkv.errors import Overloaded, ShardKVError
 from shardkv.transport.channel import Channel, sender_clock
-from shardkv.wire.frames import Refused, Reply, Request, Write
+from shardkv.wire.frames import Call, Refused, Reply
 from shardkv.wire.operations import Work, is_short, rank_of, work_of
 
 SENT_PER_ANSWER = 1.6
@@ -56,25 +58,22 @@ class Throttle:
 class Throttles(dict[tuple[Channel, int, Work | None, bool], Throttle]):
     """The throttles of one sender: by node, caller, kind of work, and whether the requests are short."""
 
-    def refusal_of(self, channel: Channel, request: Request) -> Refused | None:
+    def refusal_of(self, channel: Channel, request: Call) -> Refused | None:
         """Return the refusal of an overloaded node, if this request would only get it too."""
         now = asyncio.get_running_loop().time()
         key = channel, request.ctx, work_of(request), is_short(request)
         for ended in [key for key, each in self.items() if each.has_ended(now)]:
             del self[ended]
         throttle = self.get(key)
-        if throttle is None or (type(request) is Write and request.again):  # that asks for an unknown outcome
-            return None
-        if not channel.awaits_replies:  # the node may have nothing to do
+        if throttle is None or not channel.awaits_replies:  # the node may have nothing to do
             return None
         request.clock = sender_clock()
         return None if throttle.admits(rank_of(request)) else throttle.refusal
 
-    def note_reply(self, channel: Channel, request: Request, reply: Reply | ShardKVError, deadline: float) -> None:
+    def note_reply(self, channel: Channel, request: Call, reply: Reply | ShardKVError, deadline: float) -> None:
         key = channel, request.ctx, work_of(request), is_short(request)
         if isinstance(reply, Refused):
-            # A router also passes on the refusals of one node, and calls for the others must not suffer.
-            if channel.remote is not None and channel.remote.role == "node" and asks_for_throttling(reply):
+            if asks_for_throttling(reply):
                 self.setdefault(key, Throttle(reply)).note_refusal(deadline, rank_of(request))
         elif key in self and not isinstance(reply, ShardKVError):
             self[key].note_answer(rank_of(request))

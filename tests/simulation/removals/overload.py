@@ -19,7 +19,7 @@ from shardkv_node.writes.lane_stages import LaneStages
 from shardkv_node.writes.write_queue import WriteQueue
 
 FLOOD, HUNG = "flood_of_reads_that_need_every_node", "deadlines_pass_in_the_queue_of_a_hung_disk"
-READS, SPARING = "quick_reads_beside_large_ones", "client_spares_an_overloaded_node_and_no_other"
+READS, SPARING = "quick_reads_beside_large_ones", "router_spares_an_overloaded_node"
 UNSTARTED, LATE, QUICK = "has never started", "Quick calls time out", "uick call"
 
 _COUNTS_AS_LOAD = (
@@ -48,7 +48,6 @@ OVERLOAD_REMOVALS = {
     "O5": (READS, "is refused", (WaitQueue._takes_late, "entry.needed_max_s", "inf")),
     "O6": (SPARING, "must refuse", (WaitQueue._rank, "rank_of(request) if", "0.0 if")),
     "O7": (SPARING, "must refuse", (Throttle.admits, "return ", "return True or ")),
-    "O7/router": ("router_spares_an_overloaded_node", "must refuse", (Throttle.admits, "return ", "return True or ")),
     "O8": ("quick_calls_beside_commits_with_a_slow_node", QUICK, _COUNTS_AS_LOAD),
     "O9/queue": (HUNG, UNSTARTED, (WriteQueue.add, "self._alarm.set(", "(")),
     "O9/margin": (HUNG, UNSTARTED, (FrameConnection.collect, "and self._server.keeps_margin", "and False")),

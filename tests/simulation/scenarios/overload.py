@@ -103,7 +103,7 @@ def flood_of_reads_through_a_router():
 
 
 def client_spares_an_overloaded_node_and_no_other():
-    _send_batches_at_once()
+    """Its windows do that."""
     s = Stage()
     restore = _let_requests_take_time()
     peak = 1 / REQUEST_S
