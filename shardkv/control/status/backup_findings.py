@@ -54,6 +54,6 @@ def _risk_notes(status: Status) -> Iterator[Finding]:
             "The data has one copy, so a lost disk loses some of it. With three nodes or more, run "
             "`shardkv cluster set-replicas 3`.",
         )
-    is_standby = status.profile is not None and status.profile.role == "standby"
+    is_standby = status.site is not None and status.site.role == "standby"
     if status.last_backup is None and status.followed is None and not is_standby:
         yield finding("no_backup", "", "There is no backup of all keyspaces. Run `shardkv backup create LOCATION`.")

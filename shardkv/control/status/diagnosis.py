@@ -85,10 +85,8 @@ def _field_findings(status: Status, now_ms: int) -> Iterator[Finding]:
     yield from _shard_findings([each for each in status.keyspaces if each.state == "serving"])
     if status.processes and not any(each.role == "router" and each.state == "serving" for each in status.processes):
         yield finding("no_router", "", "No router serves, so new clients cannot connect.")
-    if (profile := status.profile) is not None and profile.role in ("frozen", "superseded"):
-        yield finding(
-            refusal_code(profile.role, profile.peer), "", f"This cluster is {profile.role}, and refuses writes."
-        )
+    if (site := status.site) is not None and site.role in ("frozen", "superseded"):
+        yield finding(refusal_code(site.role, site.peer), "", f"This cluster is {site.role}, and refuses writes.")
     if status.store_problem and status.processes:  # otherwise no metadata process has answered
         yield finding("store_unreachable", "", status.store_problem)
     for alarm in sorted({each.alarm for each in status.processes if each.alarm}):
@@ -97,7 +95,7 @@ def _field_findings(status: Status, now_ms: int) -> Iterator[Finding]:
         yield launcher_down()
     for node in status.nodes:
         yield from _node_findings(node, status.jobs)
-    yield from size_findings(status.keyspaces, is_writable=status.profile is None or status.profile.role == "writable")
+    yield from size_findings(status.keyspaces, is_writable=status.site is None or status.site.role == "writable")
     yield from _progress_findings(status)
     yield from backup_findings(status, now_ms)
 

@@ -23,7 +23,7 @@ HEALTHY = Status("id", 1, [NODE], [KEYSPACE], [], processes=PROCESSES, default_r
 DRAINING = [replace(NODE, wish="draining")]
 
 
-def profile(role):
+def site(role):
     return SiteStatus(role, "", "", False, None, [])
 
 
@@ -42,8 +42,8 @@ def test_the_manual_lists_each_code_with_its_severity_and_its_wait():
     [
         ({}, "serving", []),
         ({"keyspaces": [FULL]}, "refusing writes", ["keyspace_full"]),
-        ({"keyspaces": [FULL], "site": profile("standby")}, "serving", []),
-        ({"site": profile("superseded")}, "refusing writes", []),
+        ({"keyspaces": [FULL], "site": site("standby")}, "serving", []),
+        ({"site": site("superseded")}, "refusing writes", []),
         ({"lacks_launcher": True}, "degraded", ["launcher_down"]),
         ({"nodes": DRAINING}, "degraded", ["removal_failed"]),
         ({"nodes": DRAINING, "jobs": [Job(1, "remove", "paused", {"node": "n"})]}, "serving", ["removal_paused"]),
