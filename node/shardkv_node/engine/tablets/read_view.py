@@ -58,3 +58,6 @@ class ClosedTables:
 
     def find(self, key: bytes) -> bytes | None:
         raise self._error()
+
+    def find_head(self, key: bytes) -> NoReturn:
+        raise self._error()
