@@ -20,7 +20,7 @@ from shardkv.topology.documents import HASH_TOKENS, ShardDocument
 from shardkv.topology.tokens import has_one_tag, hash_token
 from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transport.channel import Channel
-from shardkv.transport.serving.admission.waiting_calls import WaitingCalls
+from shardkv.transport.serving.admission.open_watches import WaitingCalls
 from shardkv.transport.serving.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Reply, payload_of
 from shardkv.wire.messages import Op

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from shardkv.admin.admin_connection import TIME_LEFT, AdminConnection
-from shardkv.client.core.overload_retry import OverloadRetry
+from shardkv.client.core.long_task_retry import OverloadRetry
 from shardkv.errors import InvalidArgument
 from shardkv.write_batch import Text, pack_text
 lazy from shardkv.backup.cluster import RETRIED, Cluster
@@ -23,7 +23,7 @@ lazy from shardkv.backup.time_limit import LimitReached, TimeLimit
 lazy from shardkv.backup.times import When
 lazy from shardkv.base.units import Ttl, to_timeout_s
 lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.core.target import Target
+lazy from shardkv.client.core.connection_settings import Target
 lazy from shardkv.control.status.status import Status
 lazy from shardkv.limits import Limits
 

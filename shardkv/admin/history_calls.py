@@ -6,7 +6,7 @@ from shardkv.control.status.recorded_range import RecordedRange
 lazy from shardkv.backup.cluster import Cluster
 lazy from shardkv.backup.following.history import chosen, free_ranges, list_ranges
 lazy from shardkv.backup.results import OnProgress
-lazy from shardkv.client.core.target import Target
+lazy from shardkv.client.core.connection_settings import Target
 lazy from shardkv.control.status.status import Status
 
 

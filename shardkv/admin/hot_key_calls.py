@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.base.units import plain_number
-from shardkv.client.core.target import Target
+from shardkv.client.core.connection_settings import Target
 from shardkv.control.status.hot_keys import HotKeys, rank_loads, with_conflicts
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation

@@ -4,7 +4,7 @@ from typing import Any
 
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.client.core.arguments import to_column
-from shardkv.client.core.target import Target, to_password
+from shardkv.client.core.connection_settings import Target, to_password
 from shardkv.control.commands.users import User
 from shardkv.errors import InvalidArgument, OutcomeUnknown
 from shardkv.topology.users import DATA_RIGHTS

@@ -32,7 +32,7 @@ from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_
 from shardkv.cli.wait_limit import TimeIsUp, with_wait_limit
 from shardkv.servers.server_command import combined
 lazy from shardkv.admin import Admin, Job, Plan
-lazy from shardkv.client.core.target import Target
+lazy from shardkv.client.core.connection_settings import Target
 lazy from shardkv.control.state.replica_status import listed
 
 ADDRESS = "shardkv.address"

@@ -3,7 +3,7 @@
     channel, dial                 a connection that reconnects, and how it is opened
     staggered_connect             when to try the next address while earlier ones have not answered
     single_call                   one request on a connection of its own
-    client_throttle               a router keeps back what an overloaded node would only refuse
+    scan_throttle                 a router keeps back what an overloaded node would only refuse
     port_states                   whether the ports of a machine can be reached
     tls, tls_transport            encryption
     certificate_check             whether clients will accept a certificate

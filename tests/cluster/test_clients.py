@@ -17,7 +17,7 @@ from msgspec.msgpack import decode
 
 from shardkv import Admin, AsyncClient, Client, InvalidArgument, LockHeld, OutcomeUnknown, ShardKVError, SnapshotLost
 from shardkv.base.this_program import process_name
-from shardkv.client.core.target import to_target
+from shardkv.client.core.connection_settings import to_target
 from shardkv.launcher.readiness import ask
 from shardkv.wire.clients import ClientPart, OwnClients
 from shardkv.wire.frames import Call, encode, encode_frame

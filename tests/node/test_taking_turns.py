@@ -11,7 +11,7 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.writes import write_queue
-from shardkv_node.writes.lane_stages import LaneStages
+from shardkv_node.writes.lane_admission import LaneStages
 from shardkv_node.writes.lanes import Lanes
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue

@@ -13,7 +13,7 @@ import pytest
 
 from shardkv import Admin, AsyncClient, Client, Table, WriteBatch
 from shardkv.admin import Grant
-from shardkv.client.core.target import to_target
+from shardkv.client.core.connection_settings import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
 from shardkv.transport.security.access import Rights
 from shardkv.wire.frames import decode_reply

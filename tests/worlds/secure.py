@@ -5,7 +5,7 @@ import itertools
 
 from shardkv import Admin, Client
 from shardkv.base.data_directory import make_secret, read_secret
-from shardkv.client.core.target import to_target
+from shardkv.client.core.connection_settings import to_target
 from shardkv.transport.security.certificates import create_authority, issue
 from shardkv.transport.tls import Tls
 from tests.worlds.wired_cluster import WiredCluster

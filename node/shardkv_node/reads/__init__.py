@@ -7,7 +7,7 @@
                 adds the rows that the values of a page name
     read_watermarks
                 tells a transaction since when its rows are unchanged
-    read_gate   holds the answer until it is safe to send
+    read_confirmation  holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
     many_scans  reads a page of each of many ranges
     hash_scans  counts the time of scans that read all shards, for the status

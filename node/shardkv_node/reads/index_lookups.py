@@ -14,7 +14,7 @@ from shardkv.wire.frames import route_of
 from shardkv.wire.index_lookups import bytes_left_in, fitted
 from shardkv.wire.messages import Follow, Page, ScanRequest
 from shardkv_node.engine.store import Store
-from shardkv_node.reads.read_gate import ReadGate
+from shardkv_node.reads.read_confirmation import ReadGate
 from shardkv_node.reads.row_reads import PAGE_BYTES_MAX
 from shardkv_node.writes.claims.table import ClaimTable
 

@@ -28,7 +28,7 @@ from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.ownership import Ownership
 from shardkv_node.reads.hash_scans import HashScanTime
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS, LongCalls, Stepped
-from shardkv_node.reads.read_gate import ReadGate
+from shardkv_node.reads.read_confirmation import ReadGate
 from shardkv_node.reads.read_watermarks import WatermarkReader
 from shardkv_node.reads.row_reads import PAGE_BYTES_MAX
 from shardkv_node.writes.claims.table import ClaimTable, LockWait

@@ -21,7 +21,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import Ownership
 from shardkv_node.reads.long_calls import LongCalls, RangeSteps, Stepped
-from shardkv_node.reads.read_gate import ReadGate
+from shardkv_node.reads.read_confirmation import ReadGate
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_frames import to_reported_error

@@ -37,7 +37,7 @@ from shardkv_node.runtime.node_context import NodeContext, called_back
 from shardkv_node.runtime.resolver import TXN_TIMEOUT_S, Build
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.transactions.peers import Peers
-from shardkv_node.transactions.stored import Slots
+from shardkv_node.transactions.record_format import Slots
 
 log = logging.getLogger(__name__)
 

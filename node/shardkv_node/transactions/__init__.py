@@ -7,7 +7,7 @@
     appends                        gives the entries of a log their keys
     early_lock_release             keeps the keys of a commit locked whose other shards have stored nothing
     participants                   the side of the other shards: PREPARE, FINISH and ASK
-    shards, stored                 the unfinished transactions of a shard, in memory and in its hidden rows
+    shards, record_format          the unfinished transactions of a shard, in memory and in its hidden rows
     leased_claims, reserved_reads  the checks and reservations of clients
     peers, slow_peers              the calls to other nodes, and how long to wait for them
     offline                        finds unfinished transactions for `store inspect`

@@ -18,7 +18,7 @@ from shardkv_node.engine.tools.dump import KEYS_SHOWN
 from shardkv_node.engine.tools.inventory import Inventory, gather
 from shardkv_node.engine.tools.walk_log import LogWalk, WalkedGroup
 from shardkv_node.engine.writes.hidden_keys import PREPARED, RECORD, SLOTS_MAX, is_of_transaction, slot_key
-from shardkv_node.transactions.stored import CommitRecord, PrepareRecord
+from shardkv_node.transactions.record_format import CommitRecord, PrepareRecord
 
 _LAST_KEY = slot_key(max(PREPARED, RECORD), SLOTS_MAX - 1)
 

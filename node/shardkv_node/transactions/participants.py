@@ -28,8 +28,8 @@ from shardkv_node.runtime.failpoints import failpoint
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import LockedParticipant, Locker, write_of
 from shardkv_node.transactions.peers import Peers, timeout_after
+from shardkv_node.transactions.record_format import PrepareRecord, WriteSet
 from shardkv_node.transactions.shards import Outcome, PreparedParticipant, Shards, ShardState
-from shardkv_node.transactions.stored import PrepareRecord, WriteSet
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.loss_tombstones import tombstone_rows
 

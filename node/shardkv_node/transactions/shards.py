@@ -15,7 +15,7 @@ from shardkv_node.engine.writes.hidden_keys import RECORD
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext, called_back
-from shardkv_node.transactions.stored import PrepareRecord, Slots
+from shardkv_node.transactions.record_format import PrepareRecord, Slots
 from shardkv_node.writes.claims.queue import Claim
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_frames import to_reported_error

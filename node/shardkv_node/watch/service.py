@@ -7,7 +7,7 @@ from typing import Any
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.loop import Tasks
-from shardkv.transport.serving.admission.waiting_calls import WaitingCalls
+from shardkv.transport.serving.admission.open_watches import WaitingCalls
 from shardkv.transport.serving.server import reply_with
 from shardkv.transport.serving.server_connection import OpenRequest, ServerConnection
 from shardkv.wire.frames import Call

@@ -12,7 +12,7 @@
     sizes         what the committer asks of the keyspaces with a maximum size
     read_only     refuses the writes to a standby, except those of its applier
     lanes         the groups in flight: one, and more only for writes that need a slow follower
-    lane_stages   how many writes each lane takes from the server's waiting room
+    lane_admission  how many writes each lane takes from the server's waiting room
 
 Invariants: a tablet is in at most one group in flight. A write is acknowledged only after it was applied, and
 with replicas or durability `always`, synced. `Committer.check_invariants` asserts the finer ones, and the simulation

@@ -22,7 +22,7 @@ from shardkv.client.core.arguments import (
 )
 from shardkv.errors import ClusterMismatch, InvalidArgument
 lazy from shardkv.client.core.cluster_folder import ClusterFolder
-lazy from shardkv.client.core.target import ID_VARIABLE
+lazy from shardkv.client.core.connection_settings import ID_VARIABLE
 
 
 def check_selection(directory: str | None, how: str = "--data-dir") -> None:

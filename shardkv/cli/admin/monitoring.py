@@ -17,7 +17,7 @@ lazy from shardkv.admin import Admin, SlowRequest, SlowRequests
 lazy from shardkv.base.data_directory import SECRET_VARIABLE
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.base.secret_file import SecretFile
-lazy from shardkv.client.core.target import to_target
+lazy from shardkv.client.core.connection_settings import to_target
 lazy from shardkv.metrics import SLOW_S, duration_text, spent_text
 lazy from shardkv.servers.config import load_config
 lazy from shardkv.servers.logs import configure_logging

@@ -9,7 +9,7 @@ from typing import Any
 from shardkv.base.units import counted, printable, size_text
 from shardkv.errors import InvalidArgument
 lazy from shardkv.admin import Admin, Job, Keyspace
-lazy from shardkv.client.core.target import to_password
+lazy from shardkv.client.core.connection_settings import to_password
 lazy from shardkv.topology.view import Topology
 lazy from shardkv.transport.security.credentials import find_credential
 

@@ -28,7 +28,7 @@ lazy from shardkv.admin import Admin, Promotion, SiteChange
 lazy from shardkv.backup.results import Progress
 lazy from shardkv.backup.times import format_time
 lazy from shardkv.client.core.cluster_bond import ClusterBond
-lazy from shardkv.client.core.target import to_target
+lazy from shardkv.client.core.connection_settings import to_target
 lazy from shardkv.standby.promotion import repeated_promotion
 
 Command = Callable[..., Any]

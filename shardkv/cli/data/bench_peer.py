@@ -15,7 +15,7 @@ import msgspec
 from shardkv.cli.loadgen.load import Figures, Load, LoadTarget
 from shardkv.cli.loadgen.subprocess_runner import run_load
 from shardkv.cli.options import ClientOptions
-from shardkv.client.core.target import Target, to_target
+from shardkv.client.core.connection_settings import Target, to_target
 from shardkv.errors import InvalidArgument
 
 REDIS_PORT = 6379

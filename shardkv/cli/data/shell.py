@@ -25,7 +25,7 @@ from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, ShardUnavailable
 lazy from shardkv.cli.completion import Candidates, typed_words
-lazy from shardkv.client.core.target import to_target
+lazy from shardkv.client.core.connection_settings import to_target
 
 HISTORY_FILE = "~/.shardkv_history"
 PUT_OPTIONS = {name: not each.is_flag for each in put.params if isinstance(each, click.Option) for name in each.opts}

@@ -23,7 +23,7 @@ from shardkv.servers.server_command import combined
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.base.secret_file import SecretFile
 lazy from shardkv.client.blocking.client_cache import use_login
-lazy from shardkv.client.core.target import to_target
+lazy from shardkv.client.core.connection_settings import to_target
 lazy from shardkv.wire.messages import Login
 
 Map = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]

@@ -17,8 +17,8 @@ from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.long_task_retry import OverloadRetry
 from shardkv.client.core.nested_calls import check_nested_calls
-from shardkv.client.core.overload_retry import OverloadRetry
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
 from shardkv.errors import ReadOnly, ShardKVError

@@ -10,8 +10,8 @@ from shardkv.client.blocking.client import Client
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.client.core.connecting import nothing_runs
+from shardkv.client.core.connection_settings import ID_VARIABLE, Target, split_urls, to_target
 from shardkv.client.core.locator import Locator
-from shardkv.client.core.target import ID_VARIABLE, Target, split_urls, to_target
 from shardkv.errors import InvalidArgument
 from shardkv.transport.address import Address, is_loopback, is_socket
 from shardkv.wire.messages import Login

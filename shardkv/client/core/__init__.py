@@ -1,6 +1,7 @@
 """What both clients decide, without I/O. `aio` and `blocking` only move the bytes and wait.
 
-    target, arguments            where a client connects; the checks of what users pass
+    connection_settings          where a client connects, and as whom
+    arguments                    the checks of what users pass
     default_clients              redirects the clients without an address during a test
     url_options                  the arguments that a URL can have
     cluster_bond, cluster_folder which cluster it accepts there
@@ -8,7 +9,7 @@
     calls, outcome               the state of one call, and what a reply or a lost connection means for it
     atomic_batch                 when a batch is a plain write, and when a transaction
     retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect
-    overload_retry               lets the calls of a restore outlast an overload
+    long_task_retry              lets the calls of a restore outlast an overload
     direct, direct_page          the calls that bypass the router
     scan, range_delete, partial  operations that take several requests, and results that lack shards
     scan_many                    many ranges in one request

@@ -15,7 +15,7 @@ from opentelemetry import context, trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from shardkv.client.core.calls import ClientCall, PageCall, ReadCall, RowsCall
-from shardkv.client.core.target import Target
+from shardkv.client.core.connection_settings import Target
 from shardkv.client.core.transaction_calls import ClaimCall, CommitCall
 from shardkv.errors import ShardKVError
 from shardkv.layers.traced_call import SILENCE, TRACED_CALL

@@ -24,7 +24,7 @@ from shardkv.base.log_events import event
 from shardkv.base.outages import is_outage
 from shardkv.base.units import counted
 from shardkv.client.blocking.client import Client
-from shardkv.client.core.target import timeout_in
+from shardkv.client.core.connection_settings import timeout_in
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.contrib.celery.result_options import read_options
 from shardkv.contrib.celery.result_values import ResultValues

@@ -12,7 +12,7 @@ from kombu.transport import virtual
 
 from shardkv import Queue
 from shardkv.client.blocking.client import Client
-from shardkv.client.core.target import timeout_in
+from shardkv.client.core.connection_settings import timeout_in
 from shardkv.contrib.celery import workers
 from shardkv.contrib.celery.channel import ShardKVChannel
 from shardkv.contrib.celery.consumers import Inbox

@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from shardkv.base.units import to_seconds
 from shardkv.client.blocking.client import Client
-from shardkv.client.core.target import timeout_in
+from shardkv.client.core.connection_settings import timeout_in
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ConfigError, InvalidArgument
 

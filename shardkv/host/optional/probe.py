@@ -22,7 +22,7 @@ lazy from shardkv.backup.location.key_file import with_key
 lazy from shardkv.backup.location.repository import Repository, open_objects, open_storage
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.client.core.arguments import address_in
-lazy from shardkv.client.core.target import to_target
+lazy from shardkv.client.core.connection_settings import to_target
 lazy from shardkv.standby.checking import PROBE
 lazy from shardkv.standby.promotion_records import impatient
 

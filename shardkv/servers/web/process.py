@@ -13,7 +13,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from shardkv.base.accounts import peer_account
 from shardkv.base.secret_file import SecretFile
-from shardkv.client.core.target import to_target
+from shardkv.client.core.connection_settings import to_target
 from shardkv.errors import InvalidArgument
 from shardkv.servers.config import Config
 from shardkv.servers.server_command import tls_of

@@ -15,7 +15,7 @@ from functools import partial
 from time import monotonic
 
 from shardkv.client.aio.client import AsyncClient
-from shardkv.client.core.target import DEFAULT_KEYSPACE, Target
+from shardkv.client.core.connection_settings import DEFAULT_KEYSPACE, Target
 from shardkv.errors import AuthError, ShardKVError, UnsupportedFormat
 from shardkv.queues.aio.store import wall_us
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, queue_of

@@ -3,8 +3,8 @@
 from collections import Counter
 
 from shardkv.control.shards.node_steps import label_on
+from shardkv_node.replication.log.catch_up_reader import StreamReader
 from shardkv_node.replication.log.records import ORIGIN, Position, decode_rows
-from shardkv_node.replication.log.stream import StreamReader
 
 
 class Checks:

@@ -17,6 +17,7 @@ from shardkv_node.engine.rows.columns import PUT, make_version, pack_u64
 from shardkv_node.replication.core.messages import Append, Replicate
 from shardkv_node.replication.links import encode_around_rows
 from shardkv_node.replication.log import records
+from shardkv_node.replication.log.catch_up_reader import StreamReader
 from shardkv_node.replication.log.records import (
     NO_ROWS,
     ORIGIN,
@@ -31,7 +32,6 @@ from shardkv_node.replication.log.records import (
 from shardkv_node.replication.log.recovery import read_records, recover, replay, segment_path
 from shardkv_node.replication.log.segments import SEGMENT_BATCHES, Segments
 from shardkv_node.replication.log.storage import Storage
-from shardkv_node.replication.log.stream import StreamReader
 from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import open_store

@@ -13,7 +13,7 @@ from shardkv.wire.transactions import CommitTime
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
 from shardkv_node.state_files import NodeIdentity
-from shardkv_node.transactions.stored import CommitRecord, PrepareRecord, Slots, WriteSet
+from shardkv_node.transactions.record_format import CommitRecord, PrepareRecord, Slots, WriteSet
 from tests.node.transactions.make_golden import AFTER, CENTURY_S
 from tests.worlds.cluster import ClusterWorld
 

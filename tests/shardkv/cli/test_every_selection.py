@@ -11,7 +11,7 @@ import pytest
 import shardkv.cli
 from shardkv import Admin, AsyncClient, Client
 from shardkv.backup import list_backups
-from shardkv.client.core.target import DEFAULT_KEYSPACE, to_target
+from shardkv.client.core.connection_settings import DEFAULT_KEYSPACE, to_target
 from tests.shardkv.cli.command_tree import commands
 from tests.shardkv.cli.kept_cluster import keep_cluster
 from tests.worlds.cluster import cluster_world

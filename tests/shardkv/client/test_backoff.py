@@ -3,8 +3,8 @@
 import pytest
 
 from shardkv.client.core.calls import WriteCall, complete
+from shardkv.client.core.long_task_retry import OverloadRetry
 from shardkv.client.core.outcome import ConnectionLost, Outcome
-from shardkv.client.core.overload_retry import OverloadRetry
 from shardkv.client.core.retries import PAUSE_INITIAL_S, PAUSE_MAX_S, Attempts, SessionPool, pause_s, retry_after_s
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.errors import DeadlineExceeded, Draining, OutcomeUnknown, Overloaded

@@ -12,7 +12,7 @@ from shardkv.errors import StorageError
 from shardkv_node.engine.writes.history import History
 from shardkv_node.sizes.shard import row_of
 from shardkv_node.sizes.unevictable_rows import RowKind
-from shardkv_node.transactions.stored import has_slots
+from shardkv_node.transactions.record_format import has_slots
 from shardkv_node.watch.invariants import HistoryChecker
 from tests.simulation.world import scheduler
 

@@ -8,14 +8,14 @@ from shardkv.client.aio.flow.window import Window
 from shardkv.client.aio.flow.windows import Windows, measure
 from shardkv.client.aio.request_batcher import RequestBatcher, SentFrame
 from shardkv.transactions.retries import Retries
-from shardkv.transport.client_throttle import Throttle
+from shardkv.transport.scan_throttle import Throttle
 from shardkv.transport.serving.admission.open_requests import OpenRequests
 from shardkv.transport.serving.admission.wait_queue import WaitQueue
 from shardkv.transport.serving.admission.waiting_room import WaitingRoom
 from shardkv.transport.serving.frame_connection import FrameConnection
-from shardkv_node.reads.read_gate import ReadGate
+from shardkv_node.reads.read_confirmation import ReadGate
 from shardkv_node.transactions.home import Home
-from shardkv_node.writes.lane_stages import LaneStages
+from shardkv_node.writes.lane_admission import LaneStages
 from shardkv_node.writes.write_queue import WriteQueue
 
 FLOOD, HUNG = "flood_of_reads_that_need_every_node", "deadlines_pass_in_the_queue_of_a_hung_disk"

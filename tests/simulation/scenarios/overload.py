@@ -8,7 +8,7 @@ from shardkv.client.aio.flow.window import Window
 from shardkv.transport.serving.admission import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService
-from shardkv_node.writes import lane_stages, write_queue
+from shardkv_node.writes import lane_admission, write_queue
 from tests.simulation.stage import Stage
 from tests.simulation.story import expect
 from tests.simulation.world import scheduler
@@ -192,7 +192,7 @@ def burst_that_fits_into_its_timeouts_finishes():
 
 def large_commits_beside_a_bulk_load():
     """The limits are scaled down, so that the loader has more in the queue than the stage of commits takes."""
-    lane_stages.ROWS_MAX, write_queue.GROUP_BYTES, write_queue.SHARED_GROUP_BYTES = 8192, 50_000, 20_000
+    lane_admission.ROWS_MAX, write_queue.GROUP_BYTES, write_queue.SHARED_GROUP_BYTES = 8192, 50_000, 20_000
     s = Stage(sync_s=0.02, memtable_bytes=64 << 20)
 
     async def put_large(tx):

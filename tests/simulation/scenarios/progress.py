@@ -17,7 +17,7 @@ from shardkv_node.engine.group_writer import GroupWriter
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.reads import long_calls
 from shardkv_node.service import NodeService
-from shardkv_node.writes import lane_stages, write_queue
+from shardkv_node.writes import lane_admission, write_queue
 from shardkv_router import forwarding
 from shardkv_router.service import RouterService
 from tests.simulation.checks import invariants
@@ -36,8 +36,8 @@ SMALL_LIMITS = [
     (long_calls, "STEP_ROWS", 60),
     (long_calls, "SHORT_CALL_ROWS", 12),
     (waiting_room, "IDLE_ROWS", 128),
-    (lane_stages, "ROWS_MIN", 128),
-    (lane_stages, "ROWS_MAX", 16_000),
+    (lane_admission, "ROWS_MIN", 128),
+    (lane_admission, "ROWS_MAX", 16_000),
     (write_queue, "SHARED_GROUP_BYTES", 8000),
     (server_connection, "ROWS_PER_TURN", 64),
     (forwarding, "JOINED_BYTES_MAX", 26_000),  # a row counts as 64 bytes or more

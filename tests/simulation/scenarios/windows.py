@@ -19,7 +19,7 @@ from shardkv import (
 from shardkv.client.aio.flow import windows
 from shardkv.client.aio.request_batcher import RequestBatcher
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
-from shardkv.transport.serving.admission.waiting_calls import WaitingCalls
+from shardkv.transport.serving.admission.open_watches import WaitingCalls
 from shardkv_node.engine.store import Store
 from shardkv_node.reads import long_calls
 from tests.simulation.stage import Stage

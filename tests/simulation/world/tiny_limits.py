@@ -42,9 +42,9 @@ CONSTANTS = {
     "shardkv_node.replication.log.segments": {"SEGMENT_BATCHES": 500},
     "shardkv_node.reads.long_calls": {"STEP_ROWS": 10, "STEP_BYTES": 4000, "READY_MAX": 2},
     "shardkv_node.replication.log.storage": {"GROUPS_PER_STEP": 2},
-    "shardkv_node.replication.log.stream": {"GROUPS_PER_READ": 3},
+    "shardkv_node.replication.log.catch_up_reader": {"GROUPS_PER_READ": 3},
     "shardkv_node.reads.row_reads": {"PAGE_STEPS_MAX": 2},
-    "shardkv_node.transactions.stored": {"SLOTS_PER_STEP": 1},
+    "shardkv_node.transactions.record_format": {"SLOTS_PER_STEP": 1},
     "shardkv_node.watch.reader": {"LINKS_BEFORE_SCAN": 2},
     "shardkv_node.writes.write_frames": {"SINGLE_WRITES_PER_TICK": 3},
     "shardkv_node.writes.write_queue": {

@@ -2,7 +2,7 @@
 
     write ids      session(16)                 the result of the session's last write; expires     dedupe.py
                    session(16) "v"             the value that it popped; expires
-    transactions   00*8 "p" slot(2)            a prepare record                     transactions/stored.py of the node
+    transactions   00*8 "p" slot(2)            a prepare record                     the node's record_format.py
                    00*8 "c" slot(2)            a commit record
                    00*8 "n" 0000               a number above all slots in use
     watches        ff*16 letter rest           letter: any but "v" and "x"                         history.py

@@ -4,7 +4,8 @@
     chain             the batches of one shard that are logged but not applied
     segments          the files
     storage           the chains, the files and the engine together
-    recovery, stream  read the log after a start, and for a follower that is behind
+    recovery          reads the log after a start
+    catch_up_reader   reads it for a follower that is behind
 
 Invariant: the engine receives a batch only once it is committed, and synced in this log.
 

@@ -25,7 +25,7 @@ from shardkv.importing.sources import PROGRESS_SUFFIX, is_lone_text, is_regular,
 from shardkv.importing.tasks import ImportMeter
 lazy from shardkv.admin import Admin
 lazy from shardkv.client.blocking.client import Client
-lazy from shardkv.client.core.target import to_target
+lazy from shardkv.client.core.connection_settings import to_target
 lazy from shardkv.importing.records import RecordRules
 
 Workers = AbstractContextManager[Map | None]

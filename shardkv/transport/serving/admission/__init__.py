@@ -8,7 +8,7 @@ In the order in which a request meets them:
     load_limits                       the limits of the whole process; late frames and stalled peers
     waiting_room, wait_queue          a request waits until it can start, or is refused before its deadline
     stages                            how much work the service takes at a time
-    waiting_calls                     watches, which wait on purpose
+    open_watches                      watches, which wait on purpose
     reply_queue                       a large reply leaves piece by piece, or moves to a file
 
 They share:

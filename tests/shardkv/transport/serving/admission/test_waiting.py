@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from shardkv.base.hybrid_clock import COUNTER_BITS
-from shardkv.transport.client_throttle import Throttle
+from shardkv.transport.scan_throttle import Throttle
 from shardkv.transport.serving.admission.load_limits import StaleFrameCheck
 from shardkv.transport.serving.admission.stages import QUEUEING_S, Stage, TimedStage
 from shardkv.transport.serving.admission.wait_queue import PASSING_SHORT_MAX, WaitQueue, caller_of
