@@ -177,7 +177,7 @@ def writes_wait_for_a_lock_in_files():
     hurried = s.db.send(Write(0, 0, 0, 2000, None, 0, PUT, [s.b + b"0"], [bytes(VALUE_BYTES)])).wait()
     expect(isinstance(hurried, Overloaded), f"A write that has only waited in a file ends in {hurried!r}.")
     expect(all(write.succeeds for write in writes), f"Writes fail: {[write.result for write in writes]}")
-    s.expect_files("write_room")
+    s.expect_files("write_memory")
     s.expect_unchanged(values)
     return s.end()
 
