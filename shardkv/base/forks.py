@@ -9,6 +9,7 @@ The locks inside a C library cannot be reset. `fork_lock` keeps a fork from copy
 
 import _thread
 import os
+from os import getpid
 from typing import Protocol
 from weakref import WeakSet
 
@@ -26,10 +27,10 @@ class _PidMark:
     """Stands in for memory that is wiped on a fork: its item is 0 in every process but the one that set it."""
 
     def __setitem__(self, index: int, value: int) -> None:
-        self._values = {os.getpid(): value}
+        self._values = {getpid(): value}
 
     def __getitem__(self, index: int) -> int:
-        return self._values.get(os.getpid(), 0)
+        return self._values.get(getpid(), 0)
 
 
 SAME_PROCESS = memory_wiped_on_fork() or _PidMark()
@@ -49,7 +50,7 @@ def call_on_fork(holder: ForkAware) -> None:
 
 def fork_lock() -> _thread.RLock:
     """Return the lock that `os.fork` waits for. Hold it only to compute: never wait for a peer or log under it."""
-    return _fork_locks.setdefault(os.getpid(), _thread.RLock())
+    return _fork_locks.setdefault(getpid(), _thread.RLock())
 
 
 def notice_fork() -> None:
@@ -69,6 +70,8 @@ def _start_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
+    # Each item releases `fork_lock` in C. In a Python function, a signal handler could raise before the release.
+    _releases = map(_thread.RLock.release, map(_fork_locks.__getitem__, iter(getpid, None)))
     os.register_at_fork(
-        before=lambda: fork_lock().acquire(), after_in_parent=lambda: fork_lock().release(), after_in_child=_start_child
+        before=lambda: fork_lock().acquire(), after_in_parent=_releases.__next__, after_in_child=_start_child
     )

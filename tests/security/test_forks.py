@@ -3,6 +3,8 @@
 import os
 import signal
 import ssl
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -75,5 +77,27 @@ def test_a_descendant_with_the_pid_of_its_ancestor_can_connect(monkeypatch):
         return ThreadPoolExecutor(1).submit(lambda: fork_lock().acquire(blocking=False)).result()
 
     pid = os.getpid()
-    monkeypatch.setattr(os, "getpid", lambda: pid)
+    monkeypatch.setattr("shardkv.base.forks.getpid", lambda: pid)
     assert exit_code_of_child(other_thread_gets_the_lock) == 0
+
+
+INTERRUPTED_FORK = """
+import _thread, os
+
+os.register_at_fork(before=_thread.interrupt_main)  # registered first, so it runs last
+from shardkv.base.forks import fork_lock
+
+parent = os.getpid()
+try:
+    os.fork()
+except KeyboardInterrupt:
+    print("interrupted")
+if os.getpid() != parent:
+    os._exit(0)
+print(not fork_lock()._is_owned())
+"""
+
+
+def test_a_signal_during_a_fork_reaches_the_caller_and_leaves_the_lock_free():
+    done = subprocess.run([sys.executable, "-c", INTERRUPTED_FORK], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["interrupted", "True"]
