@@ -1,6 +1,7 @@
 """The options after the `?` of a URL. Those that change the types of results, such as `codec`, belong in the program.
 
-Invariant: no message repeats a part of the URL, except a word that is shaped like an option's name; see target.py.
+Invariant: no message repeats a part of the URL, except a word that is shaped like an option's name.
+See connection_settings.py.
 """
 
 import re

@@ -53,5 +53,5 @@ def test_every_key_of_a_table_is_spared():
         large = b" " * rng.randrange(60) + rng.choice([b"{", b"["]) + bytes(400)
         assert kind_of_large(keys.prefix + record_id, large[:40]) is kind_of(keys.prefix + record_id, large, 1)
         assert kind_of(keys.index_prefix("i") + record_id, record_id, 0) is RowKind.UNEVICTABLE
-    others = keys.definition, keys.progress("i"), keys.builder("i"), keys.migration("~m"), keys.notes("a")
+    others = keys.definition, keys.progress("i"), keys.builder("i"), keys.migration("~m"), keys.pending("a")
     assert {kind_of_large(key, bytes(40)) for key in others} == {RowKind.UNEVICTABLE}
