@@ -52,6 +52,12 @@ def test_level_0_becomes_a_new_run() -> None:
     assert task is not None and task.output_level == 6 and names(task) == [["f0"], ["f1"], ["f2"], ["f3"]]
 
 
+def test_the_upper_half_of_a_split_compacts_its_old_and_new_tables_at_once() -> None:
+    cut = [replace(table(f"c{n}", "a", "z"), start=b"m") for n in range(2)]
+    assert len(names(pick([[*cut, table("f0", "m", "z"), table("f1", "n", "z")]], OPTIONS))) == 4
+    assert names(pick([[*cut, table("f0", "l", "z"), table("f1", "n", "z")]], OPTIONS)) == [["c0"], ["c1"]]
+
+
 def test_a_run_is_merged_when_newer_ones_outgrow_it() -> None:
     runs = [[table(name, "a", "z", size=size * MIB)] for name, size in (("b", 4), ("a", 4), ("x", 36))]
     task = pick([[table(f"f{n}", "a", "z") for n in range(4)], *FREE[:4], *runs], OPTIONS)
