@@ -31,7 +31,14 @@ from shardkv.transport.serving.server_connection import OpenRequest
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.live_rows import LiveRows
-from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of, tail_bound
+from shardkv_node.engine.tablets.size import (
+    grows_at_one_end,
+    grows_evenly,
+    has_expiry,
+    newest_keys,
+    size_of,
+    tail_bound,
+)
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.shard_changes.census import Census
 from shardkv_node.shard_changes.reconciler import Reconciler
@@ -52,6 +59,8 @@ MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 MIDDLE_KEY_AGE_MAX_S = 30.0
 MIDDLE_KEY_CHANGE_MAX = 1 / 16
 """The middle key and the census are renewed after that time, and whenever the size has changed by this share."""
+EVEN_GROWTH_MAX = 1 / 4
+"""`MIDDLE_KEY_CHANGE_MAX` for the middle key while the shard grows on both sides of it, which hardly moves it."""
 CENSUS_CHANGE_MAX = 1 / 4
 """`MIDDLE_KEY_CHANGE_MAX` for the census of a shard with enough keys for a first split. Its count no longer matters."""
 LIVE_SHARE_MIN = 3 / 4
@@ -305,7 +314,9 @@ class ShardReporter:
 
     def _update_middle(self, rows: LiveRows, written_bytes: int, stats: _ShardStats) -> None:
         now = monotonic()
-        has_changed = abs(stats.bytes - stats.middle_of_bytes) > MIDDLE_KEY_CHANGE_MAX * stats.middle_of_bytes
+        added_bytes = stats.bytes - stats.middle_of_bytes
+        is_even = added_bytes > 0 and isinstance(stats.middle, bytes) and grows_evenly(rows.tablet, stats.middle)
+        has_changed = abs(added_bytes) > (EVEN_GROWTH_MAX if is_even else MIDDLE_KEY_CHANGE_MAX) * stats.middle_of_bytes
         if has_changed or now - stats.middle_at > MIDDLE_KEY_AGE_MAX_S:
             stats.middle_at, stats.middle_of_bytes = now, stats.bytes
             middle = rows.middle() if stats.bytes < LIVE_SHARE_MIN * written_bytes and rows.is_current else None

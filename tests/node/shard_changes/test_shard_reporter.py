@@ -63,7 +63,15 @@ def test_the_load_shows_one_second_of_cpu_time_or_disk_reads(
     assert (report.load, report.mean_load) == pytest.approx((load, load and load / shard_reporter.MEAN_S))
 
 
-def test_the_middle_key_follows_the_size_at_once(monkeypatch):
+@pytest.mark.parametrize(
+    ("newest", "expected"),
+    [
+        ([], [None, b"100", b"100", b"110", b"130", b"115"]),
+        ([b"0", b"7", b"8", b"9"], [None, b"100", b"100", b"110", b"130", b"115"]),
+        ([b"0", b"00", b"8", b"9"], [None, b"100", b"100", b"100", b"130", b"115"]),
+    ],
+)
+def test_the_middle_key_follows_the_size_at_once_unless_both_sides_grow(monkeypatch, newest, expected):
     monkeypatch.setattr(shard_reporter, "monotonic", lambda: 100.0)
     monkeypatch.setattr(shard_reporter, "grows_at_one_end", lambda tablet, middle: False)
     context = MagicMock()
@@ -73,15 +81,16 @@ def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     tablets.find.return_value.records = None
     reporter = shard_reporter.ShardReporter(context, Mock(), dict)
     middles, rows = [], Mock()
+    rows.tablet.memtables.return_value = [Mock(newest_keys=lambda count: newest)]
     monkeypatch.setattr(shard_reporter, "LiveRows", lambda tablet: rows)
     monkeypatch.setattr(reporter, "_sampler", Mock())
-    for megabytes in (7, 100, 101, 110, 50):
+    for megabytes in (7, 100, 101, 110, 130, 115):
         tablets.size.return_value = TabletSize(1, megabytes << 20, 1000, 0)  # it compresses very well
         rows.size.return_value = LiveSize(megabytes << 20, 0)
         tablets.middle_key.return_value = b"%d" % megabytes
         reporter._measure_shards()
         middles.append(reporter._describe(1).middle)
-    assert middles == [None, b"100", b"100", b"110", b"50"]
+    assert middles == expected
 
 
 @pytest.mark.parametrize(

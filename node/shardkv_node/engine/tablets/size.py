@@ -117,6 +117,12 @@ def grows_at_one_end(tablet: Tablet, middle: bytes) -> bool:
     return bool(keys) and min(keys) >= middle and min(keys) >= (middle_of(tablet, 1 - END_SHARE) or middle)
 
 
+def grows_evenly(tablet: Tablet, middle: bytes) -> bool:
+    """Return whether each side of the middle has more than a quarter of the newest keys."""
+    keys = newest_keys(tablet, SAMPLED_ROWS)
+    return len(keys) / 4 < sum(map(middle.__gt__, keys)) < len(keys) * 3 / 4
+
+
 def tail_bound(keys: Sequence[bytes], middle: bytes) -> bytes | None:
     """Return a shortest bound that cuts off the outermost of the newest keys, with its tag unless all have that.
 
