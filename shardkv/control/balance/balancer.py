@@ -28,7 +28,6 @@ from shardkv.control.state.balance_holds import (
     shards_of,
     size_splits,
 )
-from shardkv.control.state.busy_shards import has_busy_node
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED, submit_job
 from shardkv.control.state.large_shards import tail_half
@@ -120,7 +119,6 @@ class Balancer:
             goals=goals,
             leave_out=leave_out | pinned_shards(topology) | _shards_in_use(cluster),
             resting=pinned_nodes(topology).union(unfit),
-            is_busy=has_busy_node(cluster),
             leeway_bytes=leeway_bytes,
         )
 

@@ -11,6 +11,7 @@ from shardkv.control.planning.keyspace_moves import move_tail
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.peer_moves import find_backbone
 from shardkv.control.planning.planner import pursue_goals
+from shardkv.control.state.busy_shards import has_busy_node
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.shard_map import ShardMap
@@ -77,7 +78,6 @@ class LiveLayout:
         leave_out: Collection[int] = (),
         resting: Collection[str] = (),
         goals: Collection[str] = tuple(REASONS),
-        is_busy: bool = False,
         leeway_bytes: Mapping[str, int] = frozendict(),
     ) -> list[Move]:
         """Return the next few moves, the most urgent first. Call `update` first; the layout stays as it is.
@@ -98,7 +98,8 @@ class LiveLayout:
                 leave_out, cluster.damaged_shards(), (move.shard for move in self._pending)
             ),
             goals=goals,
-            is_busy=is_busy,
+            is_busy=has_busy_node(cluster),
+            is_half_busy=has_busy_node(cluster, share=0.5),
             is_urgent={*goals} == {"room"},
             is_relief={*goals} == {"load"},
             gap_share=GAP_SHARE,

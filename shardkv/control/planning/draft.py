@@ -78,6 +78,8 @@ class PlanDraft:
     goals: Collection[str] = tuple(REASONS)
     is_busy: bool = False
     """Whether load matters even with few keys per second, as for scans or large values."""
+    is_half_busy: bool = False
+    """Whether the loads of two nodes could add up to a busy one, as after a split for load."""
     is_urgent: bool = False
     """Whether a copy may move although another copy of its shard is on an unavailable node."""
     is_relief: bool = False
@@ -161,9 +163,11 @@ class PlanDraft:
 
     def overloads(self, shard: ShardLoad, pairs: list[tuple[str, str]]) -> bool:
         """Whether these moves put the primary on a node that would have to give load away again."""
-        target, ops = dict(pairs).get(shard.node), self.layout.ops
-        limit = max(self.ops_mean * (1 + 2 * self.slack), ops[shard.node])
-        return bool(self.ops_mean and target and shard.ops_s and ops[target] + shard.ops_s > limit)
+        target, ops, nodes = dict(pairs).get(shard.node), self.layout.ops, self.layout.shares
+        if not (target and shard.ops_s and (self.ops_mean or self.is_half_busy)):
+            return False
+        mean = self.ops_mean or sum(map(ops.__getitem__, nodes)) / len(nodes)
+        return ops[target] + shard.ops_s > max(mean * (1 + 2 * self.slack), ops[shard.node])
 
     def move(self, shard: ShardLoad, pairs: list[tuple[str, str]], reason: Reason) -> None:
         self.before.setdefault(shard.shard, shard)

@@ -43,11 +43,11 @@ def relievable_shards(cluster: ClusterState, nodes: list[str]) -> list[BusyShard
     return [*busy_shards(cluster, max(cluster.settings.split_busy_share, least / RELIEF_BUSY_MAX))]
 
 
-def has_busy_node(cluster: ClusterState) -> bool:
-    """Whether a node is busy with requests, so that load matters even if it serves few keys."""
+def has_busy_node(cluster: ClusterState, *, share: float = 1.0) -> bool:
+    """Whether a node has this share of a busy one's requests, so that load matters even if it serves few keys."""
     return any(
         last.report is not None
-        and (last.report.busy or 0.0) >= cluster.settings.split_busy_share
+        and (last.report.busy or 0.0) >= share * cluster.settings.split_busy_share
         and sum(report.steady_ops_s for report in last.shards.values()) >= SHARD_OPS_MIN
         for last in cluster.last_reports.values()
     )
