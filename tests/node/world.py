@@ -62,7 +62,7 @@ class World:
         self.running = asyncio.ensure_future(node.run(self.stop))
 
     async def serving(self) -> None:
-        while not self.node._ownership.shards:
+        while not self.node._ownership.shards or not self.node._ownership.revision:  # set after all else
             assert not self.running.done(), self.running
             await asyncio.sleep(0.005)
 
