@@ -123,7 +123,7 @@ def test_a_migration_gives_old_times_a_zone(engine, naive_count):
 @pytest.fixture
 def short_searches(monkeypatch):
     for twin in "aio", "blocking":
-        monkeypatch.setattr(f"shardkv.tables.{twin}.zones.SEARCH_KEYS", 3)
+        monkeypatch.setattr(f"shardkv.tables.{twin}.time_zones.SEARCH_KEYS", 3)
 
 
 def test_queries_and_verify_notice_a_mix_in_the_middle(engine, short_searches):
