@@ -28,7 +28,7 @@ def unheard_advice(node: str, witnesses: list[str]) -> Advice:
     """Return the advice for a node that only the process that reports the status cannot reach."""
     return advice(
         f"Node {node} does not answer the metadata process, but it runs: it answers {', '.join(sorted(witnesses))}. ",
-        (Step("connect", [node]), "."),
+        (Step("connect", [node]), ". A very slow disk can also make a node miss its reports."),
     )
 
 
