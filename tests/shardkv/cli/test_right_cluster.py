@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import socket
 import subprocess
 from types import SimpleNamespace
 
@@ -92,8 +93,17 @@ def test_a_command_for_a_directory_refuses_another_id(run, router, tmp_path, mon
         assert ("holds cluster ours" in run(*line.split()).err) == (cluster_id == "other")
 
 
-def test_a_machine_of_host_up_is_not_sent_to_cluster_up(run, router, host, tmp_path, monkeypatch):
+@pytest.fixture
+def stopped_router(router):
+    """Keep the port of the router, or the server of another test process could get it."""
     router.stop()
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", router.port))
+        yield router
+
+
+def test_a_machine_of_host_up_is_not_sent_to_cluster_up(run, stopped_router, host, tmp_path, monkeypatch):
     for done in (run("cluster", "status"), run("cluster", "status", "--data-dir", str(tmp_path))):
         assert "admin.env" in done.err and "cluster up" not in done.err
     monkeypatch.setattr("os.umask", lambda mask: mask)
