@@ -35,7 +35,7 @@ class _Default(str):
 
 
 class DefaultSeconds(float):
-    """A default number of seconds, which can be told from one that the caller has passed."""
+    """A default number of seconds, as distinct from one that the caller has passed."""
 
 
 class _DefaultTrue(int):

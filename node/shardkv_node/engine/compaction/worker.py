@@ -95,7 +95,7 @@ def _take_stdout() -> BinaryIO:
 class WorkerLock:
     """Lets the workers of a node with little memory take turns, so that their peaks do not add up.
 
-    It locks `directory`, to which their jobs write. Where directories cannot be locked, nobody waits.
+    It locks `directory`, to which their jobs write. Where directories cannot be locked, no worker waits.
 
     A worker needs up to four copies of a huge value while it writes its block, and a compaction two between its blocks.
 
