@@ -73,9 +73,10 @@ class StoreTablets:
         return [tablet.number for tablet in created]
 
     def reserve_numbers(self, count: int) -> int:
-        """Reserve this many tablet numbers, durably, and return the first."""
+        """Reserve this many tablet numbers, and return the first. Only the manifest may store them before
+        `Catalog.when_synced`."""
         first = self._catalog.state.next_tablet
-        self._catalog.commit([NumbersEdit(self._catalog.state.next_file, first + count)])
+        self._catalog.commit([NumbersEdit(self._catalog.state.next_file, first + count)], waits=False)
         return first
 
     def drop(self, *numbers: int, waits: bool = True) -> None:

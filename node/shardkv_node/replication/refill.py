@@ -193,6 +193,7 @@ class Refill:
 
         try:
             number = store.tablets.reserve_numbers(2)
+            await self._context.manifest_synced()
             storage.begin([(shard, number, position)])
             await called_back(storage.when_durable)
             async with self._context.changing_tablets:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -16,6 +17,7 @@ from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
 from shardkv_node.engine.compaction.runner import JobRunner
+from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.transfer.memtable_dump import decode_slice
 from shardkv_node.replication import tablet_source
 from shardkv_node.replication.download import Download
@@ -206,6 +208,32 @@ async def test_a_split_that_is_stopped_just_as_its_rewrite_starts_cancels_it(tmp
         await task.stop()
         await async_until(lambda: rewrite.outcome is not None)
         await source.put(b"after")
+
+
+async def test_a_split_serves_reads_while_it_waits_for_its_children_to_be_durable(tmp_path, monkeypatch):
+    continues, threads = threading.Event(), set()
+
+    def sync(writer, sync=LogWriter.sync):
+        if writer is catalog._manifest:
+            threads.add(threading.current_thread())
+            if len(catalog.state.tablets) > tablets_before and threading.main_thread() not in threads:
+                continues.wait(30)
+        sync(writer)
+
+    async with running(tmp_path) as source:
+        catalog, fences = source.context.store.catalog, source.context.fences
+        tablets_before = len(catalog.state.tablets)
+        monkeypatch.setattr(LogWriter, "sync", sync)
+        split = Change("c0ffee", "split", 1, 1, at=1, children=[8, 9])
+        task = SplitMergeTask(source.context, JoinChange("owner", split, (SHARD,), (1,), "node-1", (b"8/c", b"9/c")))
+        try:
+            await async_until(lambda: catalog._sync_waiters or task.progress.phase in ("fence", "commit"))
+            assert threading.main_thread() not in threads
+            assert await source.has(b"before") and not fences.all
+        finally:
+            continues.set()
+        await async_until(lambda: task.progress.phase in ("fence", "commit"))
+        await task.stop()
 
 
 async def test_waiting_for_the_batches_of_a_tablet_ends_when_it_is_dropped(tmp_path):

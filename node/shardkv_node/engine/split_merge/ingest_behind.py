@@ -107,7 +107,7 @@ class IngestBehind(TabletRewrite):
                 levels = [[*levels[0], *head[0]], *levels[1:]]
             created.append((hidden, levels))
         used = {meta.file_name for _, levels in created for metas in levels for meta in metas}
-        self._tablets.change(created, extra_edits=[self._catalog.numbers_after(self._new_tables())])
+        self._activate(created)
         self._catalog.discard(meta for meta in self._new_tables() if meta.file_name not in used)
         return True
 
