@@ -25,6 +25,9 @@ print(json.dumps([
 ]))
 """
 MOVED = {"shardkv.metadata.service": "shardkv.servers.metadata.service"}
+RENAMED = {"CutPlan": "BarrierPlan", "Mark": "RestorePoint", "MarkedRole": "RecordedRole"}
+ONLY_IN_MEMORY = {"Heirs", "NodeSite", "OpenRequest", "Place", "Sketch"}
+"""These have other names today too, but were never sent or stored."""
 
 
 def todays_structs():
@@ -41,11 +44,10 @@ def test_a_field_that_may_be_null_stays_so():
     fields = json.loads(release(LAST).run(OPTIONAL_FIELDS))
     assert len(fields) > 100
     structs, refusing = todays_structs(), set()
-    assert sum(name in structs for _, name, _ in fields) > 0.9 * len(fields)
     for _, name, field in fields:
-        if not (kind := structs.get(name)):
+        if name in ONLY_IN_MEMORY:
             continue
-        for each in msgspec.structs.fields(kind):
+        for each in msgspec.structs.fields(structs[RENAMED.get(name, name)]):
             if each.name == field:
                 try:
                     msgspec.convert(None, each.type)
