@@ -2,7 +2,7 @@
 
 from itertools import takewhile
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 OLDEST_SUPPORTED = "0.11.0"
 """The last release. Its servers and launchers can run beside this one during an upgrade, and older ones are refused."""
 

@@ -10,6 +10,7 @@ From 0.7.0 on, the keyspace `loaded` comes from a bulk load, and a range of it w
 From 0.8.0 on, reads use leases, and a second cluster in `standby` has the rows of `backups`.
 From 0.9.0 on, the primaries are gathered, and `layers` has a log.
 From 0.10.0 on, it also has a named log, whose first entries are trimmed.
+From 0.12.0 on, the keyspace `repartitioned` was a hash, and the keyspace `removed` was dropped.
 
 Formats whose data expires or is large, and encrypted backups, have their golden copies beside their own tests.
 Each release also needs `make_pickles.py`.
@@ -51,6 +52,7 @@ HAS_LOGS = hasattr(Client, "append")
 LOG, LOG_ENTRIES = "log:{shop}:", [b"opened", b"sold"]
 HAS_NAMED_LOGS = hasattr(Client, "log")
 NAMED_LOG = "room:{1}"
+HAS_REPARTITION = hasattr(Admin, "set_partition")
 MAX_BYTES = 1 << 20
 CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
 PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
@@ -174,6 +176,18 @@ def load_and_drop(admin):
     assert admin.wait_job(admin.drop_range("loaded", prefix=DROPPED).id).state == "done"
 
 
+def repartition_and_remove(admin, address):
+    """Return a client of the keyspace whose kind has changed. Its copied rows are still in the logs of the nodes."""
+    admin.create_keyspace("removed", shards=1)
+    admin.drop_keyspace("removed")
+    admin.create_keyspace("repartitioned", shards=2)
+    db = Client(address, keyspace="repartitioned", timeout=60)
+    write(db, 1)
+    db.put("lasting", "1", ttl=CENTURY_S)
+    assert admin.wait_job(admin.set_partition("repartitioned", "range").id).state == "done"
+    return db
+
+
 def lose_followed_keyspace(admin, address):
     """Leave stored changes, and an accepted loss of the rows that they have."""
     admin.create_keyspace("lost", shards=1, replicas=1)
@@ -235,6 +249,8 @@ def fill_cluster(address, node):
                     db.append(LOG, entry)
         positions = fill_named_log(address) if HAS_NAMED_LOGS else None
         unique_job = fill_sizes_and_reports(admin, address) if HAS_SIZES else None
+        if HAS_REPARTITION:
+            clients["repartitioned"] = repartition_and_remove(admin, address)
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
             write(db, 3)

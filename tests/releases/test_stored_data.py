@@ -9,7 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import Admin, EntriesTrimmed, KeyspaceFull, Periodic, ReadOnly, UnsupportedFormat, __version__
+from shardkv import (
+    Admin,
+    EntriesTrimmed,
+    InvalidArgument,
+    KeyspaceFull,
+    Periodic,
+    ReadOnly,
+    UnsupportedFormat,
+    __version__,
+)
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.launcher.state import ClusterFile, read_state
 from shardkv.servers.metadata.sqlite_store import SqliteStore
@@ -21,7 +30,9 @@ from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import V0_1_0_WIRE_1, V0_1_0_WIRE_2, V0_2_0
 
 GOLDEN = Path(__file__).with_name("golden")
-WITH_NAMED_LOGS = ("0.10.0", "0.11.0")
+WITH_REPARTITION = ("0.12.0",)
+AFTER_0_10_0 = ("0.11.0", *WITH_REPARTITION)
+WITH_NAMED_LOGS = ("0.10.0", *AFTER_0_10_0)
 WITH_LOGS = ("0.9.0", *WITH_NAMED_LOGS)
 WITH_STANDBY = ("0.8.0", *WITH_LOGS)
 AFTER_0_4_0 = ("0.5.0", "0.6.0", "0.7.0", *WITH_STANDBY)
@@ -34,7 +45,7 @@ def checked_cluster(release, directory):
     expected = json.loads((directory / "expected.json").read_text())
     with Engine.open(directory / "embedded", workers=0) as store:
         assert read(store) == expected["embedded"]
-    forget = ("--forget", "config") if release == "0.11.0" else ()  # it remembers the path from where it was made
+    forget = ("--forget", "config") if release in AFTER_0_10_0 else ()  # it remembers the path from where it was made
     with (
         closing(ClusterWorld(directory, "--routers", "1", *forget)) as world,
         Admin(world.address, timeout=30) as admin,
@@ -73,6 +84,8 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         else:
             assert not admin.settings().replace_on_same_host
             check_drop(world, admin)
+        if release in WITH_REPARTITION:
+            check_repartition_and_removal(admin)
         status, settings = admin.status(), admin.settings()
         assert status.default_replicas == 3 and status.followed is not None
         assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
@@ -90,7 +103,7 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         check_celery(app)
         with world.client(keyspace="lost", timeout=30) as db:
             assert db.count() == 0
-            admin.restore_backup(tmp_path / "backups", lost=True, allow_deleted_keys=release != "0.11.0")
+            admin.restore_backup(tmp_path / "backups", lost=True, allow_deleted_keys=release not in AFTER_0_10_0)
             assert dict(db.scan()) == make_golden.LOST_ROWS
 
 
@@ -151,6 +164,13 @@ def check_drop(world, admin):
         assert dict(db.scan()) == db.get_many(kept) == dict.fromkeys(kept, b"loaded")
     meta = Meta(world.address_of("meta"))
     assert all(meta.shard(shard.id).last_drop for shard in admin.shards("loaded"))
+
+
+def check_repartition_and_removal(admin):
+    assert {each.name: each.partition for each in admin.status().keyspaces}["repartitioned"] == "range"
+    with pytest.raises(InvalidArgument) as repeated:
+        admin.drop_keyspace("removed")
+    assert repeated.value.detail["was_removed"]
 
 
 def check_reports(world, unique_job):
