@@ -89,6 +89,10 @@ class ChangeDriver(TabletDriver):
     def _require(self, outcome: object) -> None:
         if not isinstance(outcome, tuple):
             raise StorageError(str(outcome))
+        synced = []
+        self.store.catalog.when_synced(synced.append)  # as a node does before it commits the change
+        if synced != [None]:
+            raise StorageError(str(synced))
 
     def create(self, *labels: bytes) -> None:
         for label in labels:
