@@ -105,8 +105,9 @@ def test_two_dead_nodes_are_removed_without_a_loss(tmp_path):
             db.get_many(ROWS, timeout=8)
         for job in [admin.remove_node(name, force=True) for name in ("node-1", "node-2")]:
             finish(admin, job)
-        admin.wait_ready()
-        assert in_sync(admin) == {"node-3": 6, "node-4": 6, "node-5": 6}
+        until(lambda: in_sync(admin) == {"node-3": 6, "node-4": 6, "node-5": 6})  # it is not ready without a launcher
+        with world.client(timeout=30) as db:
+            assert db.get_many(ROWS) == ROWS
 
 
 @pytest.mark.long

@@ -97,6 +97,7 @@ def test_one_command_removes_a_machine(machines, monkeypatch):
     for host in HOSTS:
         monkeypatch.setenv("SHARDKV_MACHINE", host)
         machines.start(host, shardkv())
+    machines.command("wait --timeout 200")
     with Admin(machines.routers, timeout=200) as admin:
         until(lambda: len(admin.status().processes) == 3 * len(HOSTS), what="each etcd, metadata process and router")
         assert [each.machine for each in admin.wait_safe().processes if each.role != "etcd"] == HOSTS * 2

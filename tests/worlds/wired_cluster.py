@@ -195,7 +195,7 @@ def wired_cluster(
         world.start()
         secret_file = tomllib.loads(config).get("cluster", {}).get("secret_file")
         with Admin(world.addresses, timeout=SERVING_TIMEOUT_S, secret_file=secret_file) as admin:
-            admin.change_settings(auto_balance=False)
+            admin.change_settings(auto_balance=False, auto_split=False)
         yield world
     finally:
         world.close()
