@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from shardkv import Client
+from shardkv import Client, InvalidArgument
 from shardkv.base.this_program import process_name
 from tests.model.caller import MIDDLE
 
@@ -119,12 +119,17 @@ def disconnected_clients(run):
     _on_links(run, run.world.nodes[:1], "lose_all_answers")
     yield
     run.wait_for_callers(SENT_S)
+    listed, disconnected = 0, 0
     with run.callers_kept_busy():
         for _ in range(DISCONNECTS):
             for client in run.admin.clients().clients:
                 if client.name.endswith(process_name()):
-                    run.admin.disconnect(client.id)
+                    listed += 1
+                    with contextlib.suppress(InvalidArgument):  # its last connection has ended since the listing
+                        run.admin.disconnect(client.id)
+                        disconnected += 1
             _on_links(run, run.world.nodes[:1], "cut_mute")
+    assert disconnected or not listed
 
 
 @fault(direct=False)
