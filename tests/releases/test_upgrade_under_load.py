@@ -349,6 +349,7 @@ def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, fi
             db.put("probe", "0")
         copy.append(upgrade_load.log_prefix("sales"), str(entries + 1))
         assert [int(value) for _, value in copy.scan(prefix=upgrade_load.log_prefix("sales"))] == [*range(entries + 2)]
+        assert [int(entry.value) for entry in copy.log("sales").read()] == [*range(entries)]
         with copy.queue("mail").take() as job:
             assert job.payload == "waits through the switch"
         with running_load(python, both, "--orders", "west") as shop:

@@ -208,26 +208,30 @@ class ShopLoad(OrderLoad):
 
 
 class LogLoad(RepeatedCalls):
-    """A writer of a log under a plain prefix, and a reader that continues from its last key."""
+    """A writer of a named log and of one under a plain prefix, and a reader that continues where it was."""
 
     def __init__(self, url, name):
         super().__init__(url, {}, pause_s=0.1)
         self.prefix, self.read_values = log_prefix(name), []
         self.position = self.prefix
+        self.log_name, self.entries = name, []
 
     def append(self, db, name, number):
         db.append(self.prefix, str(number))
+        db.log(self.log_name).append(str(number))
 
     def read(self, db, name=None, number=None):
         for key, value in db.scan(self.position + b"\0", self.prefix + b"\xff"):
             self.position = key
             self.read_values.append(int(value))
+        self.entries += db.log(self.log_name).read(after=self.entries[-1].position if self.entries else None)
 
     def run(self):
         """At the end, print the number of entries."""
         self.repeat_until_stdin_closes({"appends": self.append, "reads": self.read})
         self.read(self.clients[0])
         assert self.read_values == [*range(self.acknowledged["appends"])], "an entry was lost, doubled or passed"
+        assert [int(entry.value) for entry in self.entries] == self.read_values, "the named log differs"
         print(len(self.read_values))
 
 
