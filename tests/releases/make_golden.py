@@ -177,7 +177,7 @@ def load_and_drop(admin):
 
 
 def repartition_and_remove(admin, address):
-    """Return a client of the keyspace whose kind has changed. Its copied rows are still in the logs of the nodes."""
+    """Return a client of the keyspace whose kind has changed."""
     admin.create_keyspace("removed", shards=1)
     admin.drop_keyspace("removed")
     admin.create_keyspace("repartitioned", shards=2)
