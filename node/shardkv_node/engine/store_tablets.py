@@ -3,7 +3,7 @@
 A tablet whose writes have ids also has a *hidden tablet*, which remembers these ids (writes/dedupe.py).
 
 Invariants:
-  - tablet numbers are never reused, not even after a crash;
+  - a tablet number that the manifest has synced is never reused, not even after a crash;
   - each change is one group of manifest edits: when the call returns, it is durable; if it fails, nothing has changed.
     With `waits=False`, it is durable only after `Catalog.when_synced`, and the caller must not rely on it before.
 """

@@ -4,6 +4,7 @@ import asyncio
 import random
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -234,6 +235,32 @@ async def test_a_split_serves_reads_while_it_waits_for_its_children_to_be_durabl
             continues.set()
         await async_until(lambda: task.progress.phase in ("fence", "commit"))
         await task.stop()
+
+
+async def test_a_copy_is_logged_only_once_its_tablet_number_is_durable(tmp_path, monkeypatch):
+    """After a crash, another tablet could get that number, and with it the position of the copy."""
+    continues, found = threading.Event(), Mock()
+
+    def sync(writer, sync=LogWriter.sync):
+        if writer is catalog._manifest:
+            continues.wait(30)
+        sync(writer)
+
+    async with running(tmp_path) as source:
+        await source.begin_move()
+        catalog, replication = source.context.store.catalog, source.world.node._replication
+        chains = replication.storage.chains
+        (chain,) = chains.values()
+        monkeypatch.setattr(LogWriter, "sync", sync)
+        task = asyncio.create_task(replication.host.refill._install(Mock(document=source.shard), found, chain.end))
+        try:
+            await async_until(lambda: catalog._sync_waiters or len(chains) > 1)
+            assert [*chains.values()] == [chain]
+        finally:
+            task.cancel()
+            continues.set()
+            await asyncio.wait([task])
+        found.abandon.assert_called_once()
 
 
 async def test_waiting_for_the_batches_of_a_tablet_ends_when_it_is_dropped(tmp_path):
