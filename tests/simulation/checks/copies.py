@@ -201,11 +201,18 @@ class Copies:
 
     def watch(self, machine, store, storage):
         """Follow a node that has opened its store."""
-        name, change, close = machine.name, store.tablets.change, store.close
+        name, change, close, end = machine.name, store.tablets.change, store.close, storage.end
+        unapplied = {}
+
+        def remembering_end(tablet):
+            """A tablet's chain ends just before its drop, and may have the only copy of a write."""
+            if tablet in storage.chains:
+                unapplied[tablet] = self._pending_in(storage.chains[tablet])
+            end(tablet)
 
         def checked_change(created, dropped=(), *arguments, **options):
             labels = {number: store.tablets.labels[number] for number in dropped if number in store.tablets.labels}
-            doomed = _copies_in(store, labels)
+            doomed = _copies_in(store, labels).union(*(unapplied.pop(number, ()) for number in labels))
             if self._cluster.was_outdated and any(
                 parse_label(each).change in self._committed for each in labels.values()
             ):
@@ -220,6 +227,7 @@ class Copies:
 
         self._open[name] = store, storage
         store.tablets.change, store.close = checked_change, lambda: (remember(), close())
+        storage.end = remembering_end
         machine.loop.on_kill[remember] = None
 
     def held_by(self, name):
@@ -228,13 +236,16 @@ class Copies:
         store, storage = self._open[name]
         tablets = store.catalog.tablets  # after a kill in the middle of a change, the labels differ
         copies = _copies_in(store, [number for number in tablets if not tablets[number].records_of])
-        for chain in storage.chains.values():
-            for rows in (batch.group.record.rows for batch in chain.pending if batch.group.record.rows != NO_ROWS):
-                try:
-                    data = bytes(rows)
-                except StorageError:  # a scenario has damaged its temporary file
-                    continue
-                copies |= {(chain.shard, mark) for mark in self.acknowledged if mark in data}
+        return copies.union(*map(self._pending_in, storage.chains.values()))
+
+    def _pending_in(self, chain):
+        copies = set()
+        for rows in (batch.group.record.rows for batch in chain.pending if batch.group.record.rows != NO_ROWS):
+            try:
+                data = bytes(rows)
+            except StorageError:  # a scenario has damaged its temporary file
+                continue
+            copies |= {(chain.shard, mark) for mark in self.acknowledged if mark in data}
         return copies
 
     def exchange(self, name, copies):
