@@ -1,5 +1,6 @@
 """The rules for keys that many transactions share, from T42 on: (scenario, finding, edits)."""
 
+from shardkv.control.balance import load_split
 from shardkv.transactions import buffered_write
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
@@ -84,8 +85,13 @@ BUSY_KEY_REMOVALS = {
         "would be split at",
         (key_groups.group_of, "tag_range(key)", "None"),
     ),
-    "T54/plain": (
+    "T54/stored": (
         "busy_log_is_sampled_for_a_split",
+        "would be split at",
+        (load_split.find_load_split, "in call.stored", "in call.tokens"),
+    ),
+    "T54/plain": (
+        "busy_log_has_a_busy_key_below_its_entries",
         "would be split at",
         (key_groups.group_of, "is_stand_in(key)", "False"),
     ),

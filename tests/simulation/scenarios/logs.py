@@ -164,9 +164,8 @@ def user_may_write_only_the_stand_ins():
     return s.end()
 
 
-def busy_log_is_sampled_for_a_split():
-    s = Stage(partition="range")
-    log = s.b + b"log:"
+def _bound_for_a_busy_log(s, log):
+    """Return where the load would be split, if half of it reads a key below the entries."""
     sample = s.cluster.machines[s.node_of(log)].process._reporter._sample
     sample.stop, stop = lambda: None, sample.stop  # the node is not busy enough to sample by itself
     for _ in range(4):
@@ -177,7 +176,23 @@ def busy_log_is_sampled_for_a_split():
         run(0.3)
     middle = sample.judge(s.shard_of(log), 0).middle
     stop()
+    return middle
+
+
+def busy_log_is_sampled_for_a_split():
+    s = Stage(partition="range")
+    log = s.b + b"log:"
+    middle = _bound_for_a_busy_log(s, log)
     expect(middle is None or middle <= log, f"A busy log would be split at {middle!r}.")
+    return s.end()
+
+
+def busy_log_has_a_busy_key_below_its_entries():
+    s = Stage(partition="range")
+    log = s.b + b"log:"
+    s.db.commit({log + b"!head": put(b"0")}).wait()
+    middle = _bound_for_a_busy_log(s, log)
+    expect(middle is None or middle <= log + b"!head", f"A busy log would be split at {middle!r}.")
     return s.end()
 
 
