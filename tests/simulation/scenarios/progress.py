@@ -311,7 +311,7 @@ def quick_calls_beside_commits_with_a_slow_node():
 
 def quick_commits_beside_many_clients():
     """A round in which each client gets as many rows takes longer than the shortest timeouts."""
-    return _mix(["commit across"], [30], "is well", ["commit"], clients=[48], direct=True)
+    return _mix(["commit", "commit across"], [30], "is well", ["commit"], clients=[48], direct=True)
 
 
 def calls_after_a_burst_with_short_timeouts():
