@@ -225,7 +225,7 @@ class Archive(OperatingSolo):
         self._stop_follow()
         backup = rng.choice(self._backups())
         paths = sorted(path for top in ("backups", "tables", "changes") for path in (PATH / top).rglob("*"))
-        paths = sorted({*paths} - self._unused_tables())
+        paths = sorted({*paths} - self._unused_copies())
         path = rng.choice([path for path in paths if path.is_file() and path.stat().st_size > 500])
         intact, self._location.chance = path.read_bytes(), 0
         known = {*PATH.rglob("*")}
@@ -241,13 +241,14 @@ class Archive(OperatingSolo):
                 mark.unlink()
         note(f"DAMAGED {path}, beside {backup.id}")
 
-    def _unused_tables(self):
+    def _unused_copies(self):
         """A backup that has lost its node tries again, and leaves the first copies to the next prune."""
         manifests = Repository(open_objects(with_key(PATH, self._key.get("key_file")))).readable_manifests()
         used = {PATH / (name + ENCRYPTED * bool(self._key)) for each in manifests.values() for name in each.files}
         tables = {path for path in (PATH / "tables").rglob("*") if path.is_file()}
         require(used & tables or not any("tables" in path.parts for path in used), "The tables of backups are missing.")
-        return tables - used
+        dumps = {path for id in manifests for path in (PATH / "backups" / id).glob("*.dump*")}
+        return (tables | dumps) - used
 
     # Following
 

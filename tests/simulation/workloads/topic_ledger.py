@@ -42,7 +42,7 @@ class TopicLedger(Solo):
             require(not expected or not self.cluster.progress.is_calm(started_at), f"{expected} never arrive.")
         except MessagesMissed:
             is_short_of_room = self.story.watchers and self.story.watchers.history_is_small
-            has_new_kind = self.cluster.history.has_changed_kind(self.keyspace, since=started_at)
+            has_new_kind = self.cluster.history.has_changed_kind(db.keyspace, since=started_at)
             require(
                 has_new_kind or is_short_of_room or not self.cluster.progress.is_calm(started_at),
                 "Messages are missed.",
