@@ -63,6 +63,7 @@ def test_the_time_left_of_a_throttled_move_is_steady(world):
         admin.create_keyspace("slow", shards=1)
         with world.client(keyspace="slow") as db:
             db.put_many({str(number): random.randbytes(10_000) for number in range(800)})
+        until(lambda: (admin.shards(keyspace="slow")[0].bytes or 0) > 7_000_000)  # the plan takes the last report
         [shard] = admin.shards(keyspace="slow")
         job = admin.move_shard(shard.id, "node-1" if shard.node != "node-1" else "node-2", rate_bytes_s=20_000)
         seen = []
