@@ -45,6 +45,7 @@ os.environ["PYTHONWARNINGS"] = ",".join(
         "error::PendingDeprecationWarning",
         "ignore:This process:DeprecationWarning:__main__",  # some scripts fork beside their threads on purpose
         "ignore:This process:DeprecationWarning:gevent.os",  # its `Popen` forks beside its own threads, before an exec
+        "ignore:This process:DeprecationWarning:billiard.popen_fork",  # a Celery worker replaces a child that has ended
     )
 )
 FORKS.adopt_environment()
