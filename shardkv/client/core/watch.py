@@ -23,6 +23,7 @@ from shardkv.client.core.watch_cursor import WatchCursor as WatchCursor
 from shardkv.client.core.watch_cursor import plan_watch as plan_watch
 from shardkv.client.core.watch_groups import LOW, WatchGroup, have_common_tokens, without
 from shardkv.errors import (
+    CursorExpired,
     DeadlineExceeded,
     InvalidArgument,
     OutcomeUnknown,
@@ -106,7 +107,7 @@ class WatchPlan:
         decode_value: Callable[[bytes], Any],
         is_wanted: Callable[[bytes], object] | None = None,
     ) -> None:
-        self._cursor = cursor
+        self._cursor = self._first_cursor = cursor
         self._is_wanted = is_wanted
         """Tells the keys whose events the program gets. None: all."""
         self._decode, self._decode_value = decode, None if keys_only else decode_value
@@ -250,12 +251,20 @@ class WatchPlan:
         """Handle the failure of calls; by default of all, because their connection is lost."""
         if isinstance(error, UnknownKeyspace) and self._has_positions:
             self.error = cursor_expired("its keyspace was dropped or replaced.")
+        elif isinstance(error, CursorExpired) and not self._has_positions and self._first_cursor.cluster_id is None:
+            groups = self._start_over()
         elif not error.retriable and not isinstance(error, OutcomeUnknown | DeadlineExceeded):
             self.error = self.error or error
         self._last_problem = None if isinstance(error, OutcomeUnknown) else error
         for group in self._groups if groups is None else groups:
             self._on_failure(group, error, now)
         self._log_missing(now)
+
+    def _start_over(self) -> list[WatchGroup]:
+        """A new watch cannot have missed anything before its start (W38)."""
+        self._cursor, self._groups = self._first_cursor, [WatchGroup(self._first_cursor.parts)]
+        self._arrived.clear()
+        return self._groups
 
     def _on_failure(self, group: WatchGroup, error: ShardKVError, now: float) -> None:
         """Report all shards of a failed call as missing (W21), and pause before the next one."""

@@ -193,6 +193,11 @@ WATCH_REMOVALS = {
         "has no event",
         (Watch.start, "plan.has_first_answers", "True"),
     ),
+    "W38": (
+        "watches_start_while_the_kind_changes",
+        "expired before its start",
+        (WatchPlan.on_error, "isinstance(error, CursorExpired)", "False"),
+    ),
     "W24/near": (MANY, "reads too many timers", (NearTimers.add, "ordered[self.capacity][0]", "ordered[0][0] + 1")),
     "W24/horizon": (
         MANY,

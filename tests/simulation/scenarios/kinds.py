@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from shardkv import Client, errors
+from shardkv import AsyncClient, Client, errors
 from shardkv.control.shards import meta_txn
 from shardkv.topology.documents import Loss
 from shardkv.wire.checks import PUT
@@ -129,6 +129,35 @@ def kind_changes_beside_versions_retries_and_readers():
             s.faults.power_loss(name, 0.5)
         run(3)
         expect([*db.scan(prefix="row:", with_version=True)] == [r for r in before if r[0] in rows], "Recovery differs.")
+    return s.end()
+
+
+def watches_start_while_the_kind_changes():
+    s, is_running = _stage(), [True]
+    rows = [prefix + b"row" for prefix in (s.a, s.b, s.c)]
+    assert s.db.commit(dict.fromkeys(rows, put(b"1"))).succeeds
+
+    async def keep_starting():
+        async with AsyncClient(ROUTERS, timeout=20) as db:
+            while is_running:
+                try:
+                    watch = await db.watch(stop=b"~%d" % rng.getrandbits(32), initial=True)  # a new range needs a write
+                except errors.CursorExpired:
+                    expect(False, "A new watch has expired before its start.")
+                    return
+                async with watch:
+                    listed = []
+                    with suppress(errors.CursorExpired):
+                        while (event := await anext(watch)).kind != "ready":
+                            listed.append(event.key)
+                        expect(sorted(key for key in listed if key in rows) == rows, f"A watch has listed {listed}.")
+
+    tasks = [scheduler.Loop(f"watcher-{number}").create_task(keep_starting()) for number in range(3)]
+    _finish(s, _start(s))
+    is_running.clear()
+    for task in tasks:
+        expect(run(30, task.done), "A watch does not start.")
+        task.result()
     return s.end()
 
 
