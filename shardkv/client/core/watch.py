@@ -252,7 +252,8 @@ class WatchPlan:
         if isinstance(error, UnknownKeyspace) and self._has_positions:
             self.error = cursor_expired("its keyspace was dropped or replaced.")
         elif isinstance(error, CursorExpired) and not self._has_positions and self._first_cursor.cluster_id is None:
-            groups = self._start_over()
+            self._start_over(now)
+            return
         elif not error.retriable and not isinstance(error, OutcomeUnknown | DeadlineExceeded):
             self.error = self.error or error
         self._last_problem = None if isinstance(error, OutcomeUnknown) else error
@@ -260,11 +261,12 @@ class WatchPlan:
             self._on_failure(group, error, now)
         self._log_missing(now)
 
-    def _start_over(self) -> list[WatchGroup]:
+    def _start_over(self, now: float) -> None:
         """A new watch cannot have missed anything before its start (W38)."""
         self._cursor, self._groups = self._first_cursor, [WatchGroup(self._first_cursor.parts)]
+        self._groups[0].pause(now)
         self._arrived.clear()
-        return self._groups
+        self._last_problem = None
 
     def _on_failure(self, group: WatchGroup, error: ShardKVError, now: float) -> None:
         """Report all shards of a failed call as missing (W21), and pause before the next one."""

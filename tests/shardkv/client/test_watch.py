@@ -78,6 +78,14 @@ def test_a_start_that_finds_no_owner_in_time_reports_an_unavailable_shard():
         raise plan.start_error(timeout_s=1)
 
 
+def test_a_new_watch_that_has_begun_again_and_runs_out_of_time_has_not_expired():
+    cursor = plan_watch("k", "", None, None, initial=False, cursor=None, keep=60, keyspace="default", limits=Limits())
+    plan = WatchPlan(cursor, keys_only=False, decode=bytes, decode_value=bytes)
+    plan.on_error(CursorExpired("Its keyspace was replaced."), now=0)
+    assert plan.error is None and len(plan.calls(now=1)) == 1
+    assert isinstance(plan.start_error(timeout_s=1), DeadlineExceeded)
+
+
 def test_every_kind_of_write_is_reported_with_its_version_and_ttl(db):
     db.put("k", "before")
     with db.watch("k") as watch:
