@@ -226,7 +226,8 @@ async def test_a_split_serves_reads_while_it_waits_for_its_children_to_be_durabl
         tablets_before = len(catalog.state.tablets)
         monkeypatch.setattr(LogWriter, "sync", sync)
         split = Change("c0ffee", "split", 1, 1, at=1, children=[8, 9])
-        task = SplitMergeTask(source.context, JoinChange("owner", split, (SHARD,), (1,), "node-1", (b"8/c", b"9/c")))
+        labels = b"8/c@1000000", b"9/c@1000000"  # ahead of the topology, so that the reconciler leaves them alone
+        task = SplitMergeTask(source.context, JoinChange("owner", split, (SHARD,), (1,), "node-1", labels))
         try:
             await async_until(lambda: catalog._sync_waiters or task.progress.phase in ("fence", "commit"))
             assert threading.main_thread() not in threads
