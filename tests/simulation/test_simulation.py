@@ -158,3 +158,8 @@ def test_a_merge_that_pauses_its_writers_may_stall_a_tiny_queue(simulator):
 @pytest.mark.long
 def test_an_increment_may_meet_the_text_that_a_power_loss_has_brought_back(simulator):
     simulator.assert_no_finding(1, "--seed", 352702379956, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_a_node_keeps_a_forgotten_keyspace_whose_name_was_taken_while_it_was_away(simulator):
+    simulator.assert_no_finding(1, "--seed", 679150156346, "--seeds", 1)

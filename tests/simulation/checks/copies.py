@@ -11,6 +11,7 @@ from unittest.mock import patch
 from shardkv.control.shards.node_steps import parse_label
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import InvalidArgument, StorageError
+from shardkv.topology.history import rebuilds
 from shardkv.topology.view import Topology
 from shardkv_node.replication.log.records import NO_ROWS
 from tests.simulation.checks.extents import Extent
@@ -53,12 +54,17 @@ class Copies:
         """Those that outdated metadata made drop their copy of a split or merge that was committed."""
         self.outrun_learners = set()
         """The learners of a shard that lost writes without a witness. They may have these, and keep them."""
+        self._forgotten = {}
+        """By shard: the name and first id of its keyspace, which no node in a rebuild knew."""
+        self.displaced_shards = set()
+        """Those of them whose name a new keyspace has taken. Their news comes too late, so their nodes keep them."""
 
     # The truth
 
     def observe(self, topology, *, at_a_loss=False):
         """A replica that went back in time excuses a loss only at that moment: the cluster must not choose it later."""
         before, self._observed = self._observed, topology
+        self._observe_forgotten(before, topology)
         if not self._cluster.was_outdated:  # or a node may have shards that the metadata has forgotten
             self._only_copies = {}
         for shard in topology.shards.values():
@@ -77,6 +83,17 @@ class Copies:
                 self._lost_ranges[shard.keyspace, Extent.of_shard(topology, shard)] = None
             if len(shard.isr) == shard.min_isr == 1:
                 self._only_copies[shard.node, shard.keyspace, Extent.of_shard(topology, shard)] = None
+
+    def _observe_forgotten(self, before, topology):
+        keyspaces = topology.keyspace_documents
+        if rebuilds(topology) > rebuilds(before):
+            for name in before.keyspace_documents.keys() - keyspaces.keys():
+                keyspace = name, before.keyspace_documents[name].first_id
+                self._forgotten |= dict.fromkeys(before.shards.by_keyspace.get(name, ()), keyspace)
+        for shard, (name, first_id) in [*self._forgotten.items()]:
+            if name in keyspaces:
+                del self._forgotten[shard]
+                self.displaced_shards |= {shard} if keyspaces[name].first_id != first_id else set()
 
     def lose_unsynced(self, name):
         """Record that a node loses its power now, with a durability other than `always`."""

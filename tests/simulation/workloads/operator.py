@@ -19,7 +19,8 @@ TIME_MAX_S = 120.0
 TRIES_MAX = 3
 REUSED_ID = "to two different shards"
 KEPT = "keeps data of"
-"""This advice would hide data that is left on a disk. Only metadata that went back may leave some: of a lost split."""
+"""This advice would hide data that is left on a disk. Metadata that went back may leave some: of a lost split. So may a
+rebuild without the nodes that knew a keyspace, if its name is taken before they return."""
 
 
 def lose_original(cluster, name):
@@ -71,7 +72,13 @@ class Operator:
     def _counts(self, advice):
         if any(step.action == "raise_size" for step in advice.steps):  # the workloads fill keyspaces on purpose
             return False
-        return self._cluster.was_outdated or KEPT not in advice.text
+        if self._cluster.was_outdated or KEPT not in advice.text:
+            return True
+        nodes = [name for step in advice.steps if step.action == "remove_node" for name in step.names]
+        if not (nodes and self._cluster.copies.displaced_shards):
+            return False
+        kept = {shard for node in self._admin.nodes() if node.name in nodes for shard in node.kept}
+        return kept <= self._cluster.copies.displaced_shards
 
     def _look(self):
         """Return what is wrong, if anything, and all advice."""
