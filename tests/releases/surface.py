@@ -132,7 +132,7 @@ UNRUN_COMMANDS = {
 }
 """Commands that need machines, two sites or a loss. Their fields are read from their source, and from the classes that
 they print at these paths. `host upgrade` prints the JSON of `host restart`."""
-USERS_NAMES = ("keyspaces", "before", "after", "asked")
+USERS_NAMES = ("keyspaces", "before", "after", "asked", "load_shares")
 """JSON objects whose keys depend on the cluster."""
 
 
