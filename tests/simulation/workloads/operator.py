@@ -78,7 +78,7 @@ class Operator:
         if not (nodes and self._cluster.copies.displaced_shards):
             return False
         kept = {shard for node in self._admin.nodes() if node.name in nodes for shard in node.kept}
-        return kept <= self._cluster.copies.displaced_shards
+        return bool(kept) and kept <= self._cluster.copies.displaced_shards
 
     def _look(self):
         """Return what is wrong, if anything, and all advice."""
