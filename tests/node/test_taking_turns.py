@@ -49,6 +49,18 @@ async def test_bulk_writes_leave_room_for_commits():
     assert stages.main.used() and not stages.commits.is_full
 
 
+async def test_other_plain_writes_leave_room_too_and_only_commits_fill_their_stage():
+    lanes = Lanes(new_queue)
+    stages, queue = LaneStages(lanes), lanes.main.queue
+    for is_claimed in (False, True):
+        for _ in range(16):
+            queue.add(QueuedWrite(WriteRequest(1, [b"k"], PUT, [LARGE]), is_claimed=is_claimed))
+        assert stages.commits.is_full == is_claimed
+    while queue.take():
+        queue.check_invariants()
+    assert stages.commits.used() == 0
+
+
 async def test_an_ordinary_write_passes_bulk_writes_and_makes_their_groups_small():
     queue = new_queue()
     for caller in range(1, 81):

@@ -42,9 +42,9 @@ class LaneStages:
         self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
 
     def _rows_before_commits(self) -> float:
-        """Commits pass bulk writes, so those slow them down, but never fill their stage."""
+        """Plain writes slow commits down, but never fill their stage: their own lets in up to eight times as much."""
         queue = self._lanes.main.queue
-        return min(queue.rows(), queue.ordinary_rows() + self.commits.limit / 2)
+        return min(queue.rows(), queue.claimed_rows() + self.commits.limit / 2)
 
     def _stage_of(self, lane: Lane) -> TimedStage | None:
         """Return the stage of a side lane."""

@@ -91,7 +91,7 @@ class WriteQueue:
         """The bulk callers of `_merge_turns`, the next one first."""
         self.length = 0
         """Number of writes and barriers, including `bulk`."""
-        self._queued_bytes = 0
+        self._queued_bytes = self._claimed_bytes = 0
         self._groups = 0
         self._withdrawn: set[int] = set()
         self._alarm = Alarm(self._refuse_late)
@@ -100,9 +100,9 @@ class WriteQueue:
         """Return the size of the waiting writes, as a stage counts it."""
         return self._queued_bytes // ROW_BYTES
 
-    def ordinary_rows(self) -> int:
-        """Return the size of the waiting writes that a commit would queue behind. It goes ahead of bulk writes."""
-        return (self._queued_bytes - self._bulk_bytes) // ROW_BYTES
+    def claimed_rows(self) -> int:
+        """Return the size of the waiting writes that have a claim, as all steps of commits do."""
+        return self._claimed_bytes // ROW_BYTES
 
     def add(self, item: QueuedWrite) -> None:
         """Queue a write or a batch. Raises Overloaded."""
@@ -121,6 +121,8 @@ class WriteQueue:
             self._bulk_bytes += size
         self.length += count
         self._queued_bytes += size
+        if item.is_claimed:
+            self._claimed_bytes += size
         self._alarm.set(item.deadline or inf)
 
     def add_first(self, items: Sequence[QueuedWrite]) -> None:
@@ -132,6 +134,8 @@ class WriteQueue:
             self._items.appendleft(item)
             self.length += item.write.count
             self._queued_bytes += item.size
+            if item.is_claimed:
+                self._claimed_bytes += item.size
             self._alarm.set(item.deadline or inf)
 
     def take_back(self, other: WriteQueue) -> None:
@@ -148,7 +152,8 @@ class WriteQueue:
         self._items.extendleft(reversed(other._items))
         self.length += other.length
         self._queued_bytes += other._queued_bytes
-        other._items, other.length, other._queued_bytes = deque(), 0, 0
+        self._claimed_bytes += other._claimed_bytes
+        other._items, other.length, other._queued_bytes, other._claimed_bytes = deque(), 0, 0, 0
         self._alarm.set(other._alarm.at)
         other._alarm.cancel()
 
@@ -275,6 +280,8 @@ class WriteQueue:
         count = item.write.count
         self.length -= count
         self._queued_bytes -= item.size
+        if item.is_claimed:
+            self._claimed_bytes -= item.size
         return count
 
     def _promote(self) -> None:
@@ -346,13 +353,15 @@ class WriteQueue:
 
     def check_invariants(self) -> None:
         """Assert that the counters agree with the items. If they drift, writes are refused or never taken."""
-        if not (self.length or self._queued_bytes or self._bulk_bytes or self._items or self.bulk.callers):
+        sizes = self._queued_bytes or self._claimed_bytes or self._bulk_bytes
+        if not (self.length or sizes or self._items or self.bulk.callers):
             return
         writes = self.writes()
         barriers = len(self._items) + len(self.bulk) - len(writes)
         assert self.length == barriers + sum(item.write.count for item in writes), "a queue has a wrong length"
         assert self._queued_bytes == sum(item.size for item in writes), "a queue has a wrong size"
         assert self._bulk_bytes == sum(item.size for item in self.bulk), "bulk writes have a wrong size"
+        assert self._claimed_bytes == sum(item.size for item in writes if item.is_claimed), "commits have a wrong size"
 
     def _split(self, item: QueuedWrite) -> list[QueuedWrite]:
         """Split a queued batch into single queued writes, with the same total size."""

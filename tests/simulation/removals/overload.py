@@ -61,6 +61,11 @@ OVERLOAD_REMOVALS = {
         "waits for a bulk load",
         (LaneStages._rows_before_commits, "min(", "max("),
     ),
+    "O10/plain": (
+        "quick_commits_beside_batches_of_many_clients",
+        "is refused",
+        (LaneStages._rows_before_commits, "queue.claimed_rows()", "queue.rows() - queue._bulk_bytes / ROW_BYTES"),
+    ),
     "O11": (
         "reads_pass_more_writes_for_a_hung_disk_than_a_connection_holds",
         "A read waits behind",

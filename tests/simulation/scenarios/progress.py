@@ -314,5 +314,10 @@ def quick_commits_beside_many_clients():
     return _mix(["commit", "commit across"], [30], "is well", ["commit"], clients=[48], direct=True)
 
 
+def quick_commits_beside_batches_of_many_clients():
+    """No client sends enough to be a bulk caller, and the commits are too large to pass a full stage."""
+    return _mix(["put_many"], [30], "is well", ["commit"], clients=[48], direct=True)
+
+
 def calls_after_a_burst_with_short_timeouts():
     return _mix(["scan", "get_many"], [0.25], "is well")
