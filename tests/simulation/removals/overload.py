@@ -185,7 +185,22 @@ OVERLOAD_REMOVALS = {
     "O17/key": (
         "some_calls_of_a_function_overload_a_key",
         "A busy key ends calls",
-        (QueuedTransaction._foresee, "return False", "name = name._replace(obstacle=None)"),
+        (QueuedTransaction._foresee, "name.obstacle or nodes", "name.obstacle if name.obstacle in keys else nodes"),
+    ),
+    "O17/both": (
+        "overload_of_a_key_by_shared_and_exclusive_reservations",
+        "long backlog",
+        (QueuedTransaction._reserve, "if key is not None and self._is_refused", "if False and self._is_refused"),
+    ),
+    "O17/class": (
+        "calls_with_a_long_timeout_beside_an_overload_of_their_key",
+        "a queue that they do not need",
+        (QueuedTransaction._queues_for, "self._class, key", "(4, False), key"),
+    ),
+    "O18/moves": (
+        "burst_on_one_key_outlasts_its_first_reservations",
+        "ends its waiters",
+        (QueuedTransaction._reserve, "queue.moved_at = now()", "pass"),
     ),
     "O18": (
         "burst_on_two_keys_comes_at_once",

@@ -517,6 +517,47 @@ def some_calls_of_a_function_overload_a_key():
     return _in_client(s, program).end()
 
 
+def overload_of_a_key_by_shared_and_exclusive_reservations():
+    """Every third call conflicts at a read, so its reservation is shared, and waits in the slower queue."""
+    s, seconds, rate = Stage(), 15 * TIMEOUT_S, 24
+
+    async def order(tx, number):
+        await tx.get(s.a)
+        await tx.get_many([s.b, s.c] if number % 3 else [s.b])
+        await asyncio.sleep(0.12)
+        await _increase(tx, s.b, s.c)
+
+    async def program(db):
+        await db.put_many(dict.fromkeys([s.a, s.b], "0"))
+        ended = await _burst((db.transact(order, number) for number in range(rate * seconds)), 1 / rate)
+        expect(_errors(ended)[None] > 6 * seconds, f"An overload costs more than the excess: {_errors(ended)}")
+        longest_s = max(each.seconds for each in ended[len(ended) // 2 :])  # by then, the first backlog is cleared
+        expect(longest_s < 3 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
+
+    with network.without_slow_messages():
+        return _in_client(s, program).end()
+
+
+def calls_with_a_long_timeout_beside_an_overload_of_their_key():
+    """They run the same function, but have a queue of their own."""
+    s, seconds, rate = Stage(), 5 * TIMEOUT_S, 40
+
+    async def order(tx, number):
+        await tx.get(s.a + b"%d" % number)
+        await _increase(tx, s.b)
+        await asyncio.sleep(0.05)
+
+    async def program(db):
+        hurried, patient = await asyncio.gather(
+            _burst((db.transact(order, number) for number in range(rate * seconds)), 1 / rate),
+            _burst((db.transact(order, -number, timeout=60) for number in range(2 * seconds)), 0.5),
+        )
+        expect(_errors(hurried)[Overloaded], "The overload is too small.")
+        _expect_all(patient, "Calls are refused for a queue that they do not need")
+
+    return _in_client(s, program).end()
+
+
 def one_cancelled_call_before_bursts_that_fit():
     """Each second, calls for half a second arrive within a fifth of one."""
     s = Stage()
@@ -836,6 +877,23 @@ def burst_of_slow_functions_on_one_key():
         _expect_all(await _burst(db.transact(count) for _ in range(12)))
 
     return _in_client(s, program).end()
+
+
+def burst_on_one_key_outlasts_its_first_reservations():
+    """The client then seems frozen, so the node ends its waiting reservations, and they are sent again."""
+    s, calls = Stage(), 60
+
+    async def count(tx, attempts):
+        attempts.append(tx)
+        await _increase(tx, s.b)
+        await asyncio.sleep(0.4 if len(attempts) > 1 else 0.01)
+
+    async def program(db):
+        errors = _errors(await _burst(db.transact(count, []) for _ in range(calls)))
+        expect(errors[None] > calls / 2, f"A queue that moves ends its waiters: {errors}")
+
+    with network.without_slow_messages():
+        return _in_client(s, program).end()
 
 
 def _burst_waits_for_held_keys(write, times=1, **options):

@@ -119,13 +119,19 @@ class QueuedTransaction(QueuedCall):
         """
         claim.conflict_key, self._refused_key = claim.conflict_key or self._refused_key, None  # no node has seen that
         key = self._retries.obstacle.get("key")
-        if self._may_hold:
-            return await self._send_at_once(claim, timeout_s)
+        if self._may_hold:  # its last one has failed, perhaps in only some shards
+            answer = await self._send_at_once(claim, timeout_s)
+            if queue := self._windows.by_name.get(self._queue_of(key)):
+                queue.moved_at = now()  # O16: its waiters wait for this turn too
+            return answer
+        self._start()
+        if key in claim.exclusive:
+            key = next(filter(self._is_busy, claim.exclusive), key)
+        if key is not None and self._is_refused(self._queues_for(claim, key)):
+            await self._refuse()
         if key not in claim.exclusive:
             return await self._send_with_permit(claim, timeout_s, () if key is None else (key,), key)
-        self._start()
         self._age.keep()
-        key = next(filter(self._is_busy, claim.exclusive), key)
         name, since = self._queue_of(key), now()
         queue = self._windows.open(name, self._timeout_s, FIXED_PERMITS)
         if not queue.try_enter(1):
@@ -172,6 +178,10 @@ class QueuedTransaction(QueuedCall):
     def _queue_of(self, key: bytes | None) -> WindowName:
         return WindowName(ClaimKind.RESERVATION, 0, self._class, frozenset(), key)
 
+    def _reads_of(self, key: bytes, request: Message, nodes: frozenset[str] | str | None) -> WindowName:
+        """Return the window in which a read or a shared reservation waits while the key is busy."""
+        return WindowName(_BUSY_READS, (type(request), self._retries.origin), self._class, nodes, key)
+
     def _is_busy(self, key: bytes) -> bool:
         """Return whether reservations of a key wait in this client."""
         window = self._windows.by_name.get(self._queue_of(key))
@@ -183,7 +193,7 @@ class QueuedTransaction(QueuedCall):
             return name
         if self._windows.waiting and (type(request) is Read or _is_reservation(request)):
             for key in filter(self._is_busy, keys):
-                return WindowName(_BUSY_READS, (type(request), self._retries.origin), self._class, name.nodes, key)
+                return self._reads_of(key, request, name.nodes)
         elif self._windows.waiting and type(request) is Write and request.expected and self._retries.origin is not None:
             assert isinstance(request.kinds, bytes)
             for at, key in enumerate(request.keys):
@@ -215,7 +225,18 @@ class QueuedTransaction(QueuedCall):
         if not (later := self._windows.later_queues):
             return [window]
         origin = self._retries.origin
-        return [window, *filter(None, (later.get((origin, start)) for start in (name.nodes, *keys)))]
+        return [window, *filter(None, (later.get((origin, self._class, start)) for start in (name.nodes, *keys)))]
+
+    def _queues_for(self, claim: ClaimRequest, key: bytes) -> list[Window]:
+        """Return the longest queue in which calls of this function wait for a key, and that of this reservation.
+
+        Shared and exclusive reservations wait in different queues, but take their turns from each other.
+        """
+        if (longest := self._windows.later_queues.get((self._retries.origin, self._class, key))) is None:
+            return []
+        if key in claim.exclusive:
+            return [longest, self._windows.open(self._queue_of(key), self._timeout_s, FIXED_PERMITS)]
+        return [longest, self._open(self._reads_of(key, claim, self._windows.nodes_of(claim)), 1)]
 
     async def _wait(self, name: WindowName, queues: tuple[Window, ...], cost: int, asked_at: float) -> Window | None:
         is_later = self._waited_until > -inf
@@ -226,12 +247,10 @@ class QueuedTransaction(QueuedCall):
     def _foresee(self, name: WindowName, queue: Window) -> bool:
         """Add a queue to those that similar calls have ahead. False: most of them may never meet its obstacle."""
         (nodes, keys), later = self._first, self._windows.later_queues
-        if name.obstacle is not None and name.obstacle not in keys:
-            return False
-        start = self._retries.origin, name.obstacle or nodes
+        start = self._retries.origin, self._class, name.obstacle or nodes
         if (known := later.get(start)) is None or known.waiting_since >= queue.waiting_since:
             later[start] = queue
-        return True
+        return name.obstacle is None or name.obstacle in keys
 
 
 def _is_reservation(request: Message) -> bool:

@@ -71,7 +71,7 @@ class Windows:
         self.unavailable: set[int] = set()
         """The shards that have refused a request, and have not answered since."""
         self.later_queues: dict[object, Window] = {}
-        """By function and first request: the longest queue in which such transactions have waited later on."""
+        """By function, class of caller, and key or first nodes: the longest queue for their later requests."""
         self.reservations = ReservationOrder()
         self.waiting = 0
         self.last_refused: Callable[[], object] | None = None
