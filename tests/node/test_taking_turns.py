@@ -10,7 +10,7 @@ from shardkv.wire.frames import Read
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.long_calls import LongCalls
-from shardkv_node.writes import write_queue
+from shardkv_node.writes import lane_admission, write_queue
 from shardkv_node.writes.lane_admission import LaneStages
 from shardkv_node.writes.lanes import Lanes
 from shardkv_node.writes.queued_write import QueuedWrite
@@ -59,6 +59,15 @@ async def test_other_plain_writes_leave_room_too_and_only_commits_fill_their_sta
     while queue.take():
         queue.check_invariants()
     assert stages.commits.used() == 0
+
+
+async def test_a_quick_group_corrects_what_a_stage_has_learned_from_a_slow_one(monkeypatch):
+    lanes = Lanes(new_queue)
+    stages, lanes.main.started_at = LaneStages(lanes), 0
+    for seconds in (0.06, 0.004):
+        monkeypatch.setattr(lane_admission, "monotonic", lambda seconds=seconds: seconds)
+        stages.note_finished(lanes.main, [QueuedWrite(WriteRequest(1, [b"k"], PUT, [b""]))])
+        assert stages.main.unloaded_s == stages.commits.unloaded_s == seconds
 
 
 async def test_an_ordinary_write_passes_bulk_writes_and_makes_their_groups_small():

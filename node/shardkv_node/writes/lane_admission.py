@@ -24,7 +24,8 @@ COMMITS_DIVISOR = 8
 TURNS_PER_GROUP = 12
 """A replicated group takes up to about this many turns of the event loop, and a lag delays each."""
 TIMED_FROM_S = 0.02
-"""A quicker group is not measured while nothing waits and its limit is not reduced. That would change nothing."""
+"""A quicker group is not measured if that would change nothing: no write waits, its limit is not reduced, and the stage
+knows that work can be this quick."""
 
 
 class LaneStages:
@@ -69,7 +70,8 @@ class LaneStages:
             return
         seconds = monotonic() - lane.started_at
         for stage in (self.main, self.commits) if lane.key is None else filter(None, [self._stage_of(lane)]):
-            if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.is_reduced or stage.on_room:
+            is_usual = stage.unloaded_s <= seconds <= TIMED_FROM_S and stage.latency_s <= TIMED_FROM_S
+            if not is_usual or stage.is_reduced or stage.on_room:
                 rows = sum(map(queued_size, items)) // ROW_BYTES
                 is_one_frame = len(items) == 1 and not items[0].patience_of_rows
                 lost_s = TURNS_PER_GROUP * max(0.0, self._tick.lag_s - USUAL_LAG_S)

@@ -61,7 +61,8 @@ class TimedStage(Stage):
         super().__init__(name, most, used, in_rows=in_rows)
         self._least = least
         self._most = most
-        self._unloaded_s = 0.0
+        self.unloaded_s = 0.0
+        """How long its smallest work takes."""
         self.pace = 1.0
         """The share of its usual time that load may add to its work."""
         self._is_measured = False
@@ -81,13 +82,13 @@ class TimedStage(Stage):
         self.note_latency(seconds)
         self._is_measured = True
         # The last request that starts may exceed the limit.
-        if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
-            self._unloaded_s = max(0.0, seconds - slack_s)
+        if amount <= 1.5 * self._least or is_one_request or seconds < self.unloaded_s:
+            self.unloaded_s = max(0.0, seconds - slack_s)
         queueing_s = QUEUEING_S * self.pace
         # A quick call waits for one group and then for its own, so the pace also takes from the unloaded time. It
         # leaves room for the slack, without which even the smallest work could be too slow.
-        base_s = min(self._unloaded_s, self._unloaded_s * self.pace + slack_s)
-        allowed_s = max(2 * self._unloaded_s, base_s + queueing_s)
+        base_s = min(self.unloaded_s, self.unloaded_s * self.pace + slack_s)
+        allowed_s = max(2 * self.unloaded_s, base_s + queueing_s)
         fitting = amount * allowed_s / seconds if seconds else inf
         if seconds > allowed_s:
             self.limit = max(self._least, min(self.limit, fitting))
