@@ -424,7 +424,8 @@ def test_a_block_has_its_origin_also_behind_a_wrapper(db):
 
 
 @pytest.mark.parametrize(
-    ("queue_timeout_s", "says"), [(0, "last on the key b'key'"), (2, "waited 2 s for its turn.*longer `queue_timeout`")]
+    ("queue_timeout_s", "says"),
+    [(0, "the key b'key' behind calls.*cluster status"), (2, "waited 2 s for its turn.*longer `queue_timeout`")],
 )
 def test_a_call_that_gets_no_turn_for_a_key_is_not_repeated(queue_timeout_s, says):
     """Its wait was no part of its timeout, so it would have time to ask again."""
