@@ -168,7 +168,7 @@ OVERLOAD_REMOVALS = {
         (Window.refuses, "if keeps_up or", "if"),
     ),
     "O17/later": (
-        "overload_of_a_key_whose_reads_are_quick",
+        "overload_of_commits_whose_reads_are_quick",
         "long backlog",
         (QueuedTransaction._queues_ahead, "if not (later", "if True or not (later"),
     ),
